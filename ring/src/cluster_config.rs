@@ -535,7 +535,7 @@ impl ClusterConfig {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         let version = take_version(&mut rest)?;
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
@@ -544,14 +544,14 @@ impl ClusterConfig {
         let phase = [Phase::Stable, Phase::Moving, Phase::Switched]
             .into_iter()
             .find(|known| *known as u8 == phase)
-            .ok_or(RingDecodeError::Damaged)?;
+            .ok_or(RingDecodeError::Corrupt)?;
         let base_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let ring = Ring::from_bytes(take_block(&mut rest)?)?;
         let old_ring = take_block(&mut rest)?;
         let old_ring = (!old_ring.is_empty())
             .then(|| Ring::from_bytes(old_ring))
             .transpose()?;
-        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Damaged)?;
+        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Corrupt)?;
         let buckets = take_block(&mut rest)?;
         let access = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
@@ -571,7 +571,7 @@ impl ClusterConfig {
             || buckets.len() > BUCKETS_BYTES_MAX
             || access.len() > ACCESS_BYTES_MAX;
         if !rest.is_empty() || lacks_old_ring || has_other_seed || is_too_long || epoch.get() > EPOCH_MAX {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         Ok(Self {
             epoch,
@@ -598,7 +598,7 @@ fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
     match u16::from_le_bytes(take(rest)?) {
         FORMAT_V1 => Ok(ClusterVersion::V1),
         FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
-            version if version <= ClusterVersion::V1 => Err(RingDecodeError::Damaged),
+            version if version <= ClusterVersion::V1 => Err(RingDecodeError::Corrupt),
             version if version > ClusterVersion::NEWEST => Err(RingDecodeError::NewerVersion(version)),
             version => Ok(version),
         },
@@ -657,14 +657,14 @@ fn take_voters(rest: &mut &[u8], max: usize) -> Result<Vec<Voter>, RingDecodeErr
 fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
     let count = u32::from_le_bytes(take(rest)?) as usize;
     if count > max {
-        return Err(RingDecodeError::Damaged);
+        return Err(RingDecodeError::Corrupt);
     }
     Ok(count)
 }
 
 fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
     let length = u32::from_le_bytes(take(rest)?) as usize;
-    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Damaged)?;
+    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Corrupt)?;
     *rest = tail;
     Ok(head)
 }

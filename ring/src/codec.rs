@@ -23,7 +23,7 @@ const FORMAT_VERSION: u16 = 2;
 pub enum RingDecodeError {
     /// The bytes are damaged or cut off.
     #[error("the data is not a valid ring")]
-    Damaged,
+    Corrupt,
     /// The bytes have a format version that this release does not read.
     #[error("ring format {0} is not supported by this release")]
     UnsupportedFormat(u16),
@@ -93,7 +93,7 @@ impl Ring {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
         if format != FORMAT_VERSION {
@@ -102,7 +102,7 @@ impl Ring {
         let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
         let seed = u32::from_le_bytes(take(&mut rest)?);
         let partitions = Partitions::new(u32::from_le_bytes(take(&mut rest)?));
-        let partitions = partitions.ok_or(RingDecodeError::Damaged)?;
+        let partitions = partitions.ok_or(RingDecodeError::Corrupt)?;
         let [replicas_max] = take(&mut rest)?;
         let previous = u128::from_le_bytes(take(&mut rest)?);
         let members = take_members(&mut rest)?;
@@ -113,7 +113,7 @@ impl Ring {
             let name = take_text(&mut rest)?.to_owned();
             let counts = take_counts(&mut rest)?;
             if !Placement::rule_ids().any(|known| known == placement) {
-                return Err(RingDecodeError::Damaged);
+                return Err(RingDecodeError::Corrupt);
             }
             rules.insert(placement, PlacementRule { name, counts });
         }
@@ -126,7 +126,7 @@ impl Ring {
                 lists.push(
                     member
                         .filter(|member| member.site == site)
-                        .ok_or(RingDecodeError::Damaged)?
+                        .ok_or(RingDecodeError::Corrupt)?
                         .id,
                 );
             }
@@ -137,7 +137,7 @@ impl Ring {
             });
         }
         if replicas_max == 0 || !rest.is_empty() || !tables.iter().any(|table| table.site == home) {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         Ok(Self {
             epoch,
@@ -188,15 +188,15 @@ pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeErro
     let length = u16::from_le_bytes(take(rest)?);
     let text = rest
         .split_off(..usize::from(length))
-        .ok_or(RingDecodeError::Damaged)?;
+        .ok_or(RingDecodeError::Corrupt)?;
     let counts = std::str::from_utf8(text)
         .ok()
         .and_then(|text| text.parse().ok());
-    counts.ok_or(RingDecodeError::Damaged)
+    counts.ok_or(RingDecodeError::Corrupt)
 }
 
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], RingDecodeError> {
-    let (head, tail) = bytes.split_first_chunk().ok_or(RingDecodeError::Damaged)?;
+    let (head, tail) = bytes.split_first_chunk().ok_or(RingDecodeError::Corrupt)?;
     *bytes = tail;
     Ok(*head)
 }
@@ -205,21 +205,21 @@ pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeE
     let [length] = take(bytes)?;
     let (head, tail) = bytes
         .split_at_checked(usize::from(length))
-        .ok_or(RingDecodeError::Damaged)?;
+        .ok_or(RingDecodeError::Corrupt)?;
     *bytes = tail;
-    std::str::from_utf8(head).map_err(|_| RingDecodeError::Damaged)
+    std::str::from_utf8(head).map_err(|_| RingDecodeError::Corrupt)
 }
 
 fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {
     let count = usize::from(u16::from_le_bytes(take(rest)?));
     if count > MEMBERS_MAX {
-        return Err(RingDecodeError::Damaged);
+        return Err(RingDecodeError::Corrupt);
     }
     let mut members: Vec<Member> = Vec::with_capacity(count);
     for _ in 0..count {
         let member = take_member(rest)?;
         if members.last().is_some_and(|last| member.id <= last.id) {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         members.push(member);
     }

@@ -227,7 +227,7 @@ impl StagedChanges {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         let format = u16::from_le_bytes(take(&mut rest)?);
         if format != FORMAT {
@@ -236,7 +236,7 @@ impl StagedChanges {
         let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take(&mut rest)?)));
         let count = usize::from(u16::from_le_bytes(take(&mut rest)?));
         if count > MEMBERS_MAX {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         for _ in 0..count {
             let entry_key = take_text(&mut rest)?.to_owned();
@@ -251,7 +251,7 @@ impl StagedChanges {
         if rest.is_empty() {
             Ok(staged)
         } else {
-            Err(RingDecodeError::Damaged)
+            Err(RingDecodeError::Corrupt)
         }
     }
 }
@@ -346,6 +346,6 @@ fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
                 Target::Placement(take_text(rest)?.to_owned()),
             ))
         }
-        _ => return Err(RingDecodeError::Damaged),
+        _ => return Err(RingDecodeError::Corrupt),
     })
 }

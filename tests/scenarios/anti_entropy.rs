@@ -138,7 +138,7 @@ fn a_rotten_record_is_repaired_without_being_read() {
         let victim = story.owner(KEY, 1);
         story.put(a, KEY, None);
         wait_until_equal(&mut story, 0..1);
-        assert!(story.world.damage(victim, KEY));
+        assert!(story.world.corrupt(victim, KEY));
         wait_until_equal(&mut story, 0..1);
         story.end();
     }

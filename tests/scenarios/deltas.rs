@@ -284,8 +284,8 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
     let key = story.world.layout.store_keys[0].clone();
     assert!(story.world.processes[b].disk.rot_piece(&key));
     assert!(!replicas_agree(&story));
-    let damaged = story.world.layout.record_keys[0].clone();
-    story.world.record_damage(b, damaged);
+    let corrupt = story.world.layout.record_keys[0].clone();
+    story.world.record_corruption(b, corrupt);
     story.world.crash(b, None);
     story.world.start(b);
     story.wait(5_000);

@@ -33,7 +33,7 @@ fn damaged_bytes_are_neither_served_nor_spread() {
         let b = story.owner(KEY, 1);
         let (first, _) = story.put(a, KEY, None);
         story.wait(1_000);
-        assert!(story.world.damage(b, KEY), "the record was there");
+        assert!(story.world.corrupt(b, KEY), "the record was there");
         assert_eq!(story.get(b, KEY, 1).ops(), [first], "from another replica");
         let (second, _) = story.put(b, KEY, None);
         story.wait(1_000);
@@ -221,7 +221,7 @@ fn mid_log_damage_is_not_end_of_log() {
     let c = story.owner(KEY, 2);
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
-    story.world.processes[b].disk.damage_journal();
+    story.world.processes[b].disk.corrupt_journal();
     story.world.crash(b, None);
     story.world.isolate(c);
     story.world.start(b);
@@ -251,14 +251,14 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     story.put(a, KEY, None);
     story.wait(1_000);
     story.world.isolate(c);
-    assert!(story.world.damage(a, KEY), "the record was there");
+    assert!(story.world.corrupt(a, KEY), "the record was there");
     // This read makes node `a` ask the other replicas for its damaged record. Node `b` answers, and `c` does
     // not.
     story.get(a, KEY, 1);
     let seen = story.get(b, KEY, 1).context();
     let (second, response) = story.put(b, KEY, Some(seen));
     assert_eq!(response.ops(), [second], "stored by A and B");
-    assert!(story.world.damage(a, KEY), "it was written again");
+    assert!(story.world.corrupt(a, KEY), "it was written again");
     story.get(a, KEY, 1);
     story.world.network.restore_links();
     story.world.isolate(b);
@@ -316,7 +316,7 @@ fn two_damaged_copies_are_recovered_from_the_third() {
         let (op, _) = story.put(a, KEY, None);
         story.wait(1_000);
         for node in [a, b] {
-            assert!(story.world.damage(node, KEY), "the record was there");
+            assert!(story.world.corrupt(node, KEY), "the record was there");
         }
         story.wait(30_000);
         story.world.isolate(c);
@@ -337,7 +337,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     story.world.isolate(c);
     story.put(a, KEY, None);
     for node in [a, b] {
-        assert!(story.world.damage(node, KEY), "the record was there");
+        assert!(story.world.corrupt(node, KEY), "the record was there");
     }
     story.world.network.restore_links();
     story.wait(20_000);
@@ -364,7 +364,7 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
     story.put(a, KEY, None);
     story.wait(1_000);
     for node in [a, b] {
-        assert!(story.world.damage(node, KEY), "the record was there");
+        assert!(story.world.corrupt(node, KEY), "the record was there");
     }
     story.world.isolate(b);
     story.wait(10_000);

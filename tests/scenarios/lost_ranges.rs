@@ -147,7 +147,7 @@ impl Cluster {
             .as_mut()
             .unwrap()
             .handle_gaps(process.disk.gaps());
-        self.story.world.record_damage(node, self.key.clone());
+        self.story.world.record_corruption(node, self.key.clone());
     }
 
     fn lose_on_replicas(&mut self, replicas: usize) {
@@ -406,13 +406,13 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
             });
         cluster.lose_block(node, cluster.gap_around(u64::MAX, u64::MAX));
         cluster.story.wait(15_000);
-        let is_sound = |(key, bytes): &(Bytes, Bytes)| {
+        let is_intact = |(key, bytes): &(Bytes, Bytes)| {
             !format::decode(&RecordKey::parse(key).unwrap(), bytes)
                 .unwrap()
                 .suspect
         };
         assert_eq!(
-            cluster.records(node).into_iter().filter(is_sound).count(),
+            cluster.records(node).into_iter().filter(is_intact).count(),
             count,
             "{mode:?}"
         );
@@ -551,9 +551,9 @@ fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
     assert!(
         world.processes[first]
             .disk
-            .rot_readable(&cluster.key.store_key())
+            .corrupt_scannable(&cluster.key.store_key())
     );
-    world.record_damage(first, cluster.key.clone());
+    world.record_corruption(first, cluster.key.clone());
     cluster.lose_block(second, cluster.gap_around(5, 5));
     cluster.story.wait(25_000);
     assert_eq!(cluster.get().unwrap_err().code, ErrorCode::Unavailable);

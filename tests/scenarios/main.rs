@@ -234,7 +234,7 @@ fn a_corrupt_record_is_not_an_absent_one() {
     let b = story.owner(KEY, 1);
     let (first, _) = story.put(b, KEY, None);
     story.wait(1_000);
-    assert!(story.world.damage(a, KEY), "the record was there");
+    assert!(story.world.corrupt(a, KEY), "the record was there");
     let (_, response) = story.put_if(a, KEY, None, Condition::IfAbsent);
     assert_eq!(response.code(), Some(ErrorCode::Conflict));
     assert_eq!(story.get(a, KEY, 2).ops(), [first]);

@@ -112,7 +112,7 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     assert_eq!(
         found,
         [
-            (Defect::Damaged, key(1), name(0)),
+            (Defect::Corrupt, key(1), name(0)),
             (Defect::Missing, key(2), name(1)),
             (Defect::Differs, key(0), name(2)),
         ]

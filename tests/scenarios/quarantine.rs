@@ -1,7 +1,7 @@
 //! Data directories that are older than a garbage collection: their node quarantines their records.
 
 use quorate_sim::story::Story;
-use quorate_store::memory::{DiskImage, Rot};
+use quorate_store::memory::{DiskImage, ValueCorruption};
 
 use super::gc::{copy_count, story};
 
@@ -56,7 +56,7 @@ fn quarantine_repeats_a_failed_scan_instead_of_skipping_its_records() {
     let backup = snapshot_then_gc(&mut story, 0);
     story.world.replace_directory(a, None, backup);
     let key = &story.world.layout.store_keys[0];
-    assert!(story.world.processes[a].disk.rot_as(key, Rot::Unreadable));
+    assert!(story.world.processes[a].disk.corrupt_as(key, ValueCorruption::Unreadable));
     story.world.start(a);
     story.wait(20_000);
     assert_eq!((copy_count(&story), quarantined_count(&story, a)), (0, 1));

@@ -125,7 +125,7 @@ fn a_damaged_record_is_read_from_the_others() {
         let a = story.owner(KEY, 0);
         let (op, _) = story.put_large(a, KEY, None, LARGE_BYTES);
         story.wait(1_000);
-        assert!(story.world.damage(a, KEY), "the record was there");
+        assert!(story.world.corrupt(a, KEY), "the record was there");
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
         assert_eq!(story.get(a, KEY, 2).ops(), [op]);
         story.end();

@@ -96,7 +96,7 @@ pub struct FaultClasses {
 impl FaultClasses {
     /// Returns whether single records are damaged or lost, on one replica of each key.
     #[must_use]
-    pub const fn harm_records(&self) -> bool {
+    pub const fn corrupts_records(&self) -> bool {
         self.bit_rot || self.silent_loss || self.misdirected
     }
 }

@@ -19,7 +19,7 @@ pub mod contexts;
 pub mod convergence;
 pub mod counter;
 pub mod session_contexts;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 pub(crate) mod documents;
 mod maintenance_index;
 pub mod durability;

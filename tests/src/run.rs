@@ -219,7 +219,7 @@ impl World {
         for node in 0..self.processes.len() {
             // The final reads skip some strong keys, and do not reach a key's former owners. So wait until
             // the node's own audit of its Merkle tree has found such damage.
-            while (self.strong.harmed.contains(&node) || self.has_damage_as_former_owner(node))
+            while (self.strong.corrupt_nodes.contains(&node) || self.has_corruption_as_former_owner(node))
                 && merkle::check_against_store(&self.processes[node], self.now).is_err()
                 && self.violation.is_none()
                 && self.now < limit

@@ -64,7 +64,7 @@ use crate::{
     oracle::{
         Violation, resource_limits,
         causality::CausalityOracle,
-        damage::Damage,
+        corruption::CorruptionLog,
         health::Health,
         messages::MessageOracle,
         observe::{
@@ -129,7 +129,7 @@ pub struct World {
     /// The first violated guarantee that an oracle has found in this run.
     pub violation: Option<Violation>,
     /// For each node, the copies that faults have destroyed.
-    pub(crate) damages: Vec<Damage>,
+    pub(crate) corruptions: Vec<CorruptionLog>,
     /// Keys that were ever deleted.
     pub deleted_keys: BTreeSet<u32>,
     /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
@@ -266,7 +266,7 @@ impl World {
                 .collect(),
             initial_ring: layout.ring(),
             violation: None,
-            damages: vec![Damage::default(); count],
+            corruptions: vec![CorruptionLog::default(); count],
             deleted_keys: BTreeSet::new(),
             collected: BTreeMap::new(),
             collected_at: 0,

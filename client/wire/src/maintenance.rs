@@ -286,7 +286,8 @@ pub struct QuarantineRow {
     /// The record's size in bytes.
     pub bytes: u64,
     /// True if the record is damaged and cannot be decoded.
-    pub damaged: bool,
+    #[serde(rename = "damaged")]
+    pub corrupt: bool,
     /// The record's versions, with values.
     pub versions: Vec<Version>,
     /// The remaining time to live of each version in milliseconds; `None` means forever.
@@ -361,7 +362,7 @@ string_enum! {
     /// What is wrong with one node's copy of a key.
     pub enum Defect {
         /// The record cannot be read.
-        Damaged = "damaged",
+        Corrupt = "damaged",
         /// The node's copy was damaged and has been rewritten. It may lack versions until the node
         /// has merged the copies of all other replicas.
         Suspect = "suspect",

@@ -17,7 +17,7 @@ mod cache;
 mod collect;
 mod coordinate;
 mod counter;
-mod damage;
+mod corruption;
 mod index_entries;
 mod expiry;
 mod fallback_shards;
@@ -56,7 +56,7 @@ use self::{
     absence_proof::{RangeTracker, RangeTrackers},
     cache::RecordCache,
     counter::Counters,
-    damage::Damages,
+    corruption::CorruptionTracker,
     expiry::expire,
     local_record::encode_record,
     hint_index::HintIndex,
@@ -77,7 +77,7 @@ use crate::{
 };
 
 pub(crate) use self::{
-    damage::{Damage, DamageId},
+    corruption::{Corruption, CorruptionId},
     local_record::{LocalRecord, StoredRecord},
     hint_index::HintSummary,
     job::{
@@ -134,8 +134,8 @@ pub(crate) struct Replica {
     queued_bytes: usize,
     commands: VecDeque<Command>,
     job_results: VecDeque<(Caller, Location, JobResult)>,
-    damaged: VecDeque<Damage>,
-    damages: Damages,
+    corruption_reports: VecDeque<Corruption>,
+    corruptions: CorruptionTracker,
     /// The gaps that are not known to be covered. A strong key's record there may be an outdated copy from a
     /// transfer, so this node must not vote on it.
     pub(crate) non_voting_gaps: Vec<Gap>,
@@ -175,8 +175,8 @@ impl Replica {
             queued_bytes: 0,
             commands: VecDeque::new(),
             job_results: VecDeque::new(),
-            damaged: VecDeque::new(),
-            damages: Damages::new(limits.damages_max),
+            corruption_reports: VecDeque::new(),
+            corruptions: CorruptionTracker::new(limits.corrupt_records_max),
             non_voting_gaps: Vec::new(),
             changes: VecDeque::new(),
         }
@@ -217,43 +217,43 @@ impl Replica {
     }
 
     /// Takes the next damaged record that has to be recovered from the other replicas.
-    pub(crate) fn poll_damaged(&mut self) -> Option<Damage> {
-        self.damaged.pop_front()
+    pub(crate) fn poll_corruption(&mut self) -> Option<Corruption> {
+        self.corruption_reports.pop_front()
     }
 
     /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
-    pub(crate) fn damage_id(&self, key: &RecordKey) -> Option<DamageId> {
-        self.damages.id(&key.into())
+    pub(crate) fn corruption_id(&self, key: &RecordKey) -> Option<CorruptionId> {
+        self.corruptions.id(&key.into())
     }
 
     /// Stops tracking the keys that only this gap made unreadable.
     pub(crate) fn on_gap_closed(&mut self, gap: Gap) {
-        self.damages.on_gap_closed(gap);
+        self.corruptions.on_gap_closed(gap);
     }
 
     /// Sets the gaps in which writes no longer wait for a recovery. They must contain no strong keys.
     pub(crate) fn set_unrecoverable(&mut self, gaps: Vec<Gap>) {
-        self.damages.unrecoverable = gaps;
+        self.corruptions.unrecoverable = gaps;
     }
 
     /// True if the key is unreadable or suspect, and no other replica can restore it.
     pub(crate) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
-        self.damages.is_unrecoverable(key) && self.damage_id(key).is_some()
+        self.corruptions.is_unrecoverable(key) && self.corruption_id(key).is_some()
     }
 
     /// Stops tracking damage to the keys that this node no longer owns.
-    pub(crate) fn forget_unowned_damage(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
-        self.damages.retain(|key, _| is_owned(key));
+    pub(crate) fn forget_unowned_corruption(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
+        self.corruptions.retain(|key, _| is_owned(key));
     }
 
     /// Number of damaged records being tracked.
-    pub(crate) fn damaged_record_count(&self) -> usize {
-        self.damages.len()
+    pub(crate) fn corrupt_record_count(&self) -> usize {
+        self.corruptions.len()
     }
 
     /// Returns a number that changes whenever this node finds a damaged record.
-    pub(crate) const fn last_damage(&self) -> DamageId {
-        self.damages.last_id()
+    pub(crate) const fn last_corruption(&self) -> CorruptionId {
+        self.corruptions.last_id()
     }
 
     /// Takes the next notification that the store has completed a write of a record.
@@ -287,7 +287,7 @@ impl Replica {
         let location = key.into();
         !self.active_keys.contains_key(&location)
             && self.cache.peek(&location).is_none()
-            && self.damages.id(&location).is_none()
+            && self.corruptions.id(&location).is_none()
     }
 
     /// Caches that a watch has just proved the key absent, so that its next write needs no read.
@@ -453,28 +453,28 @@ impl Replica {
         };
         if matches!(record_state, LocalRecord::Absent) {
             // A read from before a gap was closed may have reported this key as damaged.
-            self.damages.on_recovered(&location);
+            self.corruptions.on_recovered(&location);
         }
         if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.
-            self.damaged.push_back(Damage::Unreadable(location.clone()));
+            self.corruption_reports.push_back(Corruption::Unreadable(location.clone()));
             record_state = LocalRecord::Absent;
         }
         if let Some(mut entry) = self.active_keys.remove(&location) {
             if record_state.is_suspect() && !location.is_hint() {
                 let location = location.clone();
-                let damage = match record_state {
-                    LocalRecord::Unreadable => Damage::Unreadable(location),
-                    LocalRecord::Absent | LocalRecord::Present(_) => Damage::Suspect(location),
+                let corruption = match record_state {
+                    LocalRecord::Unreadable => Corruption::Unreadable(location),
+                    LocalRecord::Absent | LocalRecord::Present(_) => Corruption::Suspect(location),
                 };
-                self.damages.on_damage_found(&damage);
-                let id = self.damages.id(damage.location());
+                self.corruptions.on_corruption_found(&corruption);
+                let id = self.corruptions.id(corruption.location());
                 // Report the damage only if no merge that repairs it is queued already.
                 let recovery =
                     |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
                 if !entry.queue.iter().any(recovery) {
-                    self.damaged.push_back(damage);
+                    self.corruption_reports.push_back(corruption);
                 }
             }
             assert!(
@@ -483,7 +483,7 @@ impl Replica {
             );
             entry.loading = false;
             entry.from_cache = false;
-            entry.damaged = value
+            entry.corrupt_bytes = value
                 .ok()
                 .flatten()
                 .filter(|_| matches!(record_state, LocalRecord::Unreadable));
@@ -579,9 +579,9 @@ impl Replica {
             && let LocalRecord::Present(stored) = &entry.latest
         {
             if stored.record.suspect {
-                self.damages.on_suspect_write(&location);
+                self.corruptions.on_suspect_write(&location);
             } else {
-                self.damages.on_recovered(&location);
+                self.corruptions.on_recovered(&location);
             }
             // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
             let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
@@ -686,8 +686,8 @@ impl Replica {
                     JobWait::No
                 }
             },
-            Job::Recover(damage, round, state) => {
-                self.recover_strong_record(entry, location, damage, round, state)
+            Job::Recover(corruption, round, state) => {
+                self.recover_strong_record(entry, location, corruption, round, state)
             }
         }
     }
@@ -736,8 +736,8 @@ impl Replica {
         };
         // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
-        let recovers = merge.repairs_corruption.is_some() && merge.repairs_corruption == self.damages.id(location);
-        let replaces_loss = || received.changed && self.damages.is_unrecoverable(&location.key);
+        let recovers = merge.repairs_corruption.is_some() && merge.repairs_corruption == self.corruptions.id(location);
+        let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
         let suspect = entry.latest.is_suspect() && !recovers && !replaces_loss();
         if !received.changed && suspect == entry.latest.is_suspect() {
             return JobWait::ForPendingWrites;

@@ -55,7 +55,7 @@ pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u6
         row.ttls_ms.push(ttl);
     }
     add_omitted_conflicts(state, &mut row.versions);
-    row.damaged = false;
+    row.corrupt = false;
 }
 
 /// Adds the conflicts that [`to_full_version`] has omitted, as far as a frame has room beside the values.

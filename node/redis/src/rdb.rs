@@ -15,7 +15,7 @@ mod tests;
 mod values;
 
 pub use self::{
-    input::{Damage, SnapshotError},
+    input::{RdbError, SnapshotError},
     reader::{SnapshotEntry, SnapshotKey, SnapshotReader, is_snapshot},
     convert::{SkipReason, SnapshotRecord, ImportTarget},
 };

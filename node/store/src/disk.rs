@@ -113,7 +113,7 @@ impl DiskEngine {
             .map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
         let (reason, last) = match content {
-            MarkContent::Damaged => (Some("its commit marker is unreadable".to_owned()), sequence),
+            MarkContent::Corrupt => (Some("its commit marker is unreadable".to_owned()), sequence),
             MarkContent::Sequence(mark) if sequence < mark => (
                 Some(format!(
                     "the engine is at commit {sequence}, but its commit marker is at {mark}"
@@ -268,7 +268,7 @@ fn open_engine(
     let was_used = mark.is_some_and(|mark| mark != MarkContent::Sequence(0));
     let marker_sequence = match mark {
         Some(MarkContent::Sequence(sequence)) => sequence,
-        Some(MarkContent::Damaged) | None => 0,
+        Some(MarkContent::Corrupt) | None => 0,
     };
     let open = || match directory.kind() {
         EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),

@@ -13,7 +13,7 @@
 
 mod adapter;
 #[cfg(test)]
-mod damage;
+mod corruption_tests;
 mod database;
 mod sstable_rewrite;
 mod journal_audit;
@@ -29,7 +29,7 @@ use std::{io, sync::Arc};
 
 use self::{
     adapter::FjallAdapter,
-    database::{WORKERS, is_damage},
+    database::{WORKERS, is_corruption},
     journal_audit::JournalAudit,
 };
 use crate::{
@@ -64,7 +64,7 @@ pub(crate) fn open(
     }
     let handles = match reindex::open(directory, options, WORKERS) {
         Some(Ok(handles)) => handles,
-        Some(Err(error)) if is_damage(&error) => return Err(corrupt(&error.to_string())),
+        Some(Err(error)) if is_corruption(&error) => return Err(corrupt(&error.to_string())),
         Some(Err(error)) => return Err(EngineOpenError::Error(OpenError::io(&path, &error))),
         None => return Err(corrupt("it panicked while opening")),
     };

@@ -48,7 +48,7 @@ pub(super) enum MarkContent {
     /// The last commit known to have been durable.
     Sequence(u64),
     /// Neither of the file's two copies of the commit number can be read.
-    Damaged,
+    Corrupt,
 }
 
 impl Mark {
@@ -84,7 +84,7 @@ impl Mark {
         // newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let meta_hash = found.and_then(|(_, hash)| hash);
-        let found = found.map_or(MarkContent::Damaged, |(sequence, _)| {
+        let found = found.map_or(MarkContent::Corrupt, |(sequence, _)| {
             MarkContent::Sequence(sequence)
         });
         Ok((
@@ -142,7 +142,7 @@ fn read_slot(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
 mod tests {
     use super::*;
 
-    fn damage(path: &Path, slot: u64) {
+    fn corrupt_slot(path: &Path, slot: u64) {
         let file = OpenOptions::new().write(true).open(path).unwrap();
         file.write_all_at(&[0xff; 20], slot * SLOT_BYTES).unwrap();
     }
@@ -167,7 +167,7 @@ mod tests {
         let mut mark = Mark::create(&path).unwrap();
         mark.write(1).unwrap();
         mark.write(2).unwrap();
-        damage(&path, 1);
+        corrupt_slot(&path, 1);
         let (mut mark, found) = Mark::open(&path).unwrap();
         assert_eq!(found, MarkContent::Sequence(1));
         mark.write(3).unwrap();
@@ -176,8 +176,8 @@ mod tests {
             Some((1, None)),
             "the good slot was overwritten"
         );
-        damage(&path, 0);
-        damage(&path, 1);
-        assert_eq!(Mark::open(&path).unwrap().1, MarkContent::Damaged);
+        corrupt_slot(&path, 0);
+        corrupt_slot(&path, 1);
+        assert_eq!(Mark::open(&path).unwrap().1, MarkContent::Corrupt);
     }
 }

@@ -89,7 +89,7 @@ enum PutFault {
 
 /// Damage to a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rot {
+pub enum ValueCorruption {
     /// Bits of the value flip; the engine does not notice.
     Flip,
     /// The value is truncated; the engine does not notice.
@@ -134,7 +134,7 @@ impl MemoryEngine {
 
     /// Simulates a power cut that also damages the journal: some of the last synced commits are
     /// lost too. Returns false if there was no synced commit to lose.
-    pub fn crash_with_damage(&mut self, rng: &mut impl Rng) -> bool {
+    pub fn crash_with_corruption(&mut self, rng: &mut impl Rng) -> bool {
         let any = self.synced != 0;
         let kept = random_below(rng, self.synced.max(1));
         self.failed_commit = None;
@@ -223,42 +223,42 @@ impl MemoryEngine {
     }
 
     /// Damages the stored value of a random object, and returns its key, if there is any.
-    pub fn rot(&mut self, rng: &mut impl Rng, rot: Rot) -> Option<Bytes> {
+    pub fn corrupt_random_key(&mut self, rng: &mut impl Rng, kind: ValueCorruption) -> Option<Bytes> {
         let count = self.image.table(Table::Objects).len();
         let nth = random_below(rng, count.max(1));
         let key = self.image.table(Table::Objects).keys().nth(nth)?.clone();
-        self.rot_key(rng, Table::Objects, &key, rot).then_some(key)
+        self.corrupt_key(rng, Table::Objects, &key, kind).then_some(key)
     }
 
     /// Damages the stored value of one key. Returns false if there was nothing to damage.
-    pub fn rot_key(&mut self, rng: &mut impl Rng, table: Table, key: &Bytes, rot: Rot) -> bool {
+    pub fn corrupt_key(&mut self, rng: &mut impl Rng, table: Table, key: &Bytes, kind: ValueCorruption) -> bool {
         let Some(value) = self.image.table(table).get(key).cloned() else {
             return false;
         };
-        match rot {
-            Rot::Flip | Rot::Truncate if value.is_empty() => return false,
-            Rot::Flip => {
+        match kind {
+            ValueCorruption::Flip | ValueCorruption::Truncate if value.is_empty() => return false,
+            ValueCorruption::Flip => {
                 let mut bytes = value.to_vec();
                 let at = random_below(rng, value.len());
                 bytes[at] ^= 1 << random_below(rng, 8);
                 self.image.put(table, key.clone(), Bytes::from(bytes));
             }
-            Rot::Truncate => {
+            ValueCorruption::Truncate => {
                 let len = random_below(rng, value.len());
                 self.image
                     .put(table, key.clone(), Bytes::copy_from_slice(&value[..len]));
             }
-            Rot::Remove => {
+            ValueCorruption::Remove => {
                 self.image.delete(table, key);
             }
-            Rot::Misdirect => {
+            ValueCorruption::Misdirect => {
                 let Some(other) = self.image.neighbour(table, key) else {
                     return false;
                 };
                 let value = self.image.table(table)[&other].clone();
                 self.image.put(table, key.clone(), value);
             }
-            Rot::Unreadable => {
+            ValueCorruption::Unreadable => {
                 self.image.unreadable.insert((table, key.clone()));
             }
         }
@@ -573,7 +573,7 @@ mod tests {
     #[test]
     fn a_damaged_journal_is_noticed_until_the_node_has_dealt_with_it() {
         let mut engine = with_synced_writes(&[put("a", "1"), put("a", "2"), put("b", "1")]);
-        assert!(engine.crash_with_damage(&mut Pcg64Mcg::new(1)));
+        assert!(engine.crash_with_corruption(&mut Pcg64Mcg::new(1)));
         assert!(engine.reopen().lost_writes.is_some());
         assert_eq!(get(&engine, "b"), None);
         engine.kill();
@@ -643,19 +643,19 @@ mod tests {
     #[test]
     fn rot_changes_what_is_read() {
         let kinds = [
-            Rot::Flip,
-            Rot::Truncate,
-            Rot::Remove,
-            Rot::Misdirect,
-            Rot::Unreadable,
+            ValueCorruption::Flip,
+            ValueCorruption::Truncate,
+            ValueCorruption::Remove,
+            ValueCorruption::Misdirect,
+            ValueCorruption::Unreadable,
         ];
-        for rot in kinds {
+        for kind in kinds {
             let mut engine = with_synced_writes(&[put("a", "1"), put("b", "2")]);
             let mut rng = Pcg64Mcg::new(3);
-            let key = engine.rot(&mut rng, rot).unwrap();
+            let key = engine.corrupt_random_key(&mut rng, kind).unwrap();
             let before: Bytes = if key == "a" { "1".into() } else { "2".into() };
             let after = engine.get(Table::Objects, &key);
-            assert_ne!(after, Ok(Some(before)), "{rot:?}");
+            assert_ne!(after, Ok(Some(before)), "{kind:?}");
             engine
                 .commit(&[put("a", "5"), put("b", "5")], Persist::Now)
                 .unwrap();
@@ -665,7 +665,7 @@ mod tests {
             );
         }
         assert_eq!(
-            MemoryEngine::new().rot(&mut Pcg64Mcg::new(3), Rot::Flip),
+            MemoryEngine::new().corrupt_random_key(&mut Pcg64Mcg::new(3), ValueCorruption::Flip),
             None
         );
     }

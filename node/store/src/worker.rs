@@ -225,9 +225,9 @@ impl<E: Engine> CommitWorker<E> {
                     items: Ok(page.items),
                     more: page.more,
                 },
-                Err(damage) => Completion::Scanned {
+                Err(corruption) => Completion::Scanned {
                     ticket,
-                    items: Err(damage),
+                    items: Err(corruption),
                     more: false,
                 },
             },

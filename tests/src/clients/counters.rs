@@ -250,7 +250,7 @@ impl World {
         };
         self.begin_counter_op(action, request);
         if self.options.classes.bit_rot && self.counters.rng.chance(10_000) {
-            self.damage_counter(any);
+            self.corrupt_counter(any);
         }
         self.change_counter_ttl();
         self.cut_from_owners(counter);
@@ -503,12 +503,12 @@ impl World {
     }
 
     /// Damages the record of a counter on one node.
-    fn damage_counter(&mut self, counter: usize) {
+    fn corrupt_counter(&mut self, counter: usize) {
         if let Some((key, owners)) = self
             .counter_key(counter)
             .filter(|(_, owners)| owners.len() > 2)
         {
-            self.damage_one_copy(key, &owners, counter);
+            self.corrupt_one_copy(key, &owners, counter);
         }
     }
 

@@ -303,7 +303,7 @@ impl World {
             _ => self.write_document(document),
         }
         if self.options.classes.bit_rot && self.documents.rng.chance(10_000) {
-            self.damage_document(document);
+            self.corrupt_document(document);
         }
         let pause = 1 + self
             .documents
@@ -470,7 +470,7 @@ impl World {
     }
 
     /// Damages the record of a document, always on the same owner.
-    fn damage_document(&mut self, document: usize) {
+    fn corrupt_document(&mut self, document: usize) {
         let Name { key, sort } = self.documents.name(document);
         let token = Token::of(TOKEN_SEED, DOCUMENT_BUCKET, &key);
         let owners = self.owners_of_token(DOCUMENT_BUCKET, token);
@@ -483,6 +483,6 @@ impl World {
             key
         };
         let record = RecordKey::new(token.get(), bucket, stored);
-        self.damage_one_copy(record, &owners, document / ITEMS_PER_COLLECTION);
+        self.corrupt_one_copy(record, &owners, document / ITEMS_PER_COLLECTION);
     }
 }

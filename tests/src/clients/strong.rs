@@ -93,7 +93,7 @@ pub struct StrongClients {
     bucket: Option<BucketId>,
     version_floors: Vec<VersionFloor>,
     /// Nodes on whose disks strong keys were damaged.
-    pub(crate) harmed: BTreeSet<usize>,
+    pub(crate) corrupt_nodes: BTreeSet<usize>,
     /// If set, clients send all requests to this node instead of a random one.
     target: Option<usize>,
     rng: Rng,
@@ -124,7 +124,7 @@ impl StrongClients {
             options: strong,
             bucket,
             version_floors: Vec::new(),
-            harmed: BTreeSet::new(),
+            corrupt_nodes: BTreeSet::new(),
             target: None,
             rng: Rng::new(options.seed, 0x5317),
             delay_rng: Rng::new(options.seed, 0x5318),
@@ -425,7 +425,7 @@ impl World {
         self.begin_strong_op(client, key, action);
         if self.strong.rng.chance(self.strong.options.corruption) {
             let (owners, stored) = self.layout.strong_record_key(&key_name(key));
-            self.damage_one_copy(stored, &owners, key);
+            self.corrupt_one_copy(stored, &owners, key);
         }
     }
 
@@ -693,7 +693,7 @@ impl World {
     /// the damaged node. Anti-entropy cannot find such damage, because no other replica has a version of the
     /// key.
     fn repair_promise_only_records(&mut self) {
-        for node in self.strong.harmed.clone() {
+        for node in self.strong.corrupt_nodes.clone() {
             if self.processes[node].disk.objects().is_some() {
                 continue;
             }

@@ -10,7 +10,7 @@ use quorate_core::{
     storage::{BucketId, RecordKey, Table, format, gap::Gap},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
-use quorate_store::memory::Rot;
+use quorate_store::memory::ValueCorruption;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
@@ -71,15 +71,15 @@ impl World {
             let rot = *self
                 .nemesis
                 .disk_rng
-                .pick(&[Rot::Flip, Rot::Truncate, Rot::Remove]);
-            self.processes[node].disk.rot_hint(&hint, rot);
+                .pick(&[ValueCorruption::Flip, ValueCorruption::Truncate, ValueCorruption::Remove]);
+            self.processes[node].disk.corrupt_hint(&hint, rot);
             let name = &self.processes[node].name;
             self.trace.log(
                 self.now,
                 format_args!("fault: a hint of {key} rots on {name}: {rot:?}"),
             );
             self.count_fault("corrupt_hints", true);
-            self.damages[node]
+            self.corruptions[node]
                 .hints
                 .push((key, stored.version_vector().clone()));
         }
@@ -223,14 +223,14 @@ impl World {
 
     /// Corrupts a node's copy of a record in such a way that scans can pass it.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
-        if self.processes[node].disk.rot_readable(&key.store_key()) {
+        if self.processes[node].disk.corrupt_scannable(&key.store_key()) {
             self.trace
                 .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.count_corruption(node, "corrupt_records");
             if key.bucket != self.layout.bucket {
-                self.strong.harmed.insert(node);
+                self.strong.corrupt_nodes.insert(node);
             }
-            self.record_damage(node, key);
+            self.record_corruption(node, key);
         }
     }
 
@@ -293,7 +293,7 @@ impl World {
             return false;
         }
         // A write is acknowledged with two copies, so the first loss is always safe.
-        let is_first_loss = dead.is_empty() && !self.was_damaged_elsewhere(node, key);
+        let is_first_loss = dead.is_empty() && !self.was_corrupted_elsewhere(node, key);
         let stored = self.copy_on(node, key).map(|record| record.version_set);
         let stored = stored.unwrap_or_default();
         // The oracle of bulk loads excuses no missing key, so the repair must find the record at once.
@@ -318,16 +318,16 @@ impl World {
             .filter(|(key, _)| {
                 replicas.writes_two_copies(key.bucket) || replicas.is_bulk_loaded(key.bucket)
             })
-            .filter(|(key, _)| self.was_damaged_elsewhere(node, key))
+            .filter(|(key, _)| self.was_corrupted_elsewhere(node, key))
             .all(|(key, bytes)| {
                 let stored = format::decode(&key, &bytes).map(|record| record.version_set);
                 self.is_replicated_without(&replicas, node, &key, &stored.unwrap_or_default())
             })
     }
 
-    fn was_damaged_elsewhere(&self, node: usize, key: &RecordKey) -> bool {
-        let mut damages = self.damages.iter().enumerate();
-        damages.any(|(other, damage)| other != node && damage.has_ever_affected(key))
+    fn was_corrupted_elsewhere(&self, node: usize, key: &RecordKey) -> bool {
+        let mut corruptions = self.corruptions.iter().enumerate();
+        corruptions.any(|(other, corruption)| other != node && corruption.has_ever_affected(key))
     }
 
     /// Returns whether another replica is intact, and every such replica has all of `stored`. A new owner is
@@ -344,7 +344,7 @@ impl World {
         others.retain(|other| {
             *other != node
                 && self.is_intact(*other, key)
-                && (serving.contains(other) || self.damages[*other].has_ever_affected(key))
+                && (serving.contains(other) || self.corruptions[*other].has_ever_affected(key))
         });
         others.iter().any(|other| serving.contains(other))
             && others.iter().all(|other| {
@@ -355,9 +355,9 @@ impl World {
 
     /// Counts a fault for the summary of the run, together with the rare situations in which it strikes.
     fn count_corruption(&mut self, node: usize, name: &'static str) {
-        let mut damages = self.damages.iter().enumerate();
+        let mut corruptions = self.corruptions.iter().enumerate();
         let is_second =
-            damages.any(|(other, it)| other != node && it.affects_record(self.now, |_| true));
+            corruptions.any(|(other, it)| other != node && it.affects_record(self.now, |_| true));
         let is_changing = !self.rings.is_stable();
         for (name, applies) in [
             (name, true),

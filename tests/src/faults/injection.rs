@@ -14,7 +14,7 @@ use quorate_core::storage::{
     scan::{bucket_of, token_of},
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
-use quorate_store::memory::{DiskImage, Rot};
+use quorate_store::memory::{DiskImage, ValueCorruption};
 
 use crate::{
     clients::{history::index_of, workload::CallOutcome},
@@ -245,21 +245,21 @@ impl World {
             Corruption::AnyHint => self.corrupt_any_hint(),
             Corruption::LoadedRecord => self.corrupt_loaded_record(),
             Corruption::BitRot(key) => {
-                if let Some((node, key)) = self.damageable(key) {
+                if let Some((node, key)) = self.corruptible_copy(key) {
                     if self.options.ring_interval.is_none() {
-                        self.damage(node, key);
+                        self.corrupt(node, key);
                     } else {
                         self.corrupt_record(node, self.layout.record_keys[index_of(key)].clone());
                     }
                 }
             }
             Corruption::SilentLoss(key) => {
-                if let Some((node, key)) = self.damageable(key) {
+                if let Some((node, key)) = self.corruptible_copy(key) {
                     self.lose_record(node, key);
                 }
             }
             Corruption::Misdirected(key) => {
-                if let Some((node, key)) = self.damageable(key) {
+                if let Some((node, key)) = self.corruptible_copy(key) {
                     self.misdirect(node, key);
                 }
             }
@@ -275,12 +275,12 @@ impl World {
                 self.tampered_dirs.insert(node);
                 self.processes[node].disk.lie_about_next_put();
             }
-            Corruption::DamagedJournal(node, duration) => {
+            Corruption::CorruptJournal(node, duration) => {
                 if self.may_lose_directory() {
                     self.record_possible_loss(node);
                     self.stale_dirs.insert(node);
                     self.tampered_dirs.insert(node);
-                    self.processes[node].disk.damage_journal();
+                    self.processes[node].disk.corrupt_journal();
                     self.crash(node, Some(duration));
                 }
             }
@@ -388,7 +388,7 @@ impl World {
 
     /// Returns a node on which faults may damage this key's record. In a fixed ring it is always the same
     /// replica, so that good copies remain.
-    fn damageable(&mut self, key: usize) -> Option<(usize, u32)> {
+    fn corruptible_copy(&mut self, key: usize) -> Option<(usize, u32)> {
         let number = u32::try_from(key).expect("a run has few keys");
         if self.options.ring_interval.is_some() {
             let record = self.layout.record_keys[key].clone();
@@ -400,7 +400,7 @@ impl World {
     }
 
     /// Corrupts one copy of a counter, a document or a strong key. In a fixed ring, `number` picks it.
-    pub(crate) fn damage_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
+    pub(crate) fn corrupt_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
         if self.options.ring_interval.is_some() {
             if let Some(node) = self.choose_victim(&key) {
                 self.corrupt_record(node, key);
@@ -408,11 +408,11 @@ impl World {
             return;
         }
         let node = owners[number % owners.len()];
-        if self.processes[node].disk.rot(&key.store_key()) {
+        if self.processes[node].disk.corrupt(&key.store_key()) {
             self.trace
                 .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
-            self.strong.harmed.insert(node);
-            self.record_damage(node, key);
+            self.strong.corrupt_nodes.insert(node);
+            self.record_corruption(node, key);
         }
     }
 
@@ -441,7 +441,7 @@ impl World {
 
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
-        self.record_directory_damage(node);
+        self.record_directory_corruption(node);
         self.message_oracle.record_directory_loss(node, self.now);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
@@ -574,42 +574,42 @@ impl World {
     }
 
     /// Damages a node's record of a key; false if there is none.
-    pub fn damage(&mut self, node: usize, key: u32) -> bool {
-        self.damage_by(node, key, Disk::rot)
+    pub fn corrupt(&mut self, node: usize, key: u32) -> bool {
+        self.corrupt_with(node, key, Disk::corrupt)
     }
 
     /// Flips a bit in a node's record of a key, which leaves the key listable; false if there is none.
     pub fn flip_bit(&mut self, node: usize, key: u32) -> bool {
-        self.damage_by(node, key, |disk, stored| disk.rot_as(stored, Rot::Flip))
+        self.corrupt_with(node, key, |disk, stored| disk.corrupt_as(stored, ValueCorruption::Flip))
     }
 
-    /// Like [`damage`](Self::damage), but leaves the key listable unless another owner has a version of it.
-    /// Otherwise no node could name the key to repair it: see [`Disk::rot_readable`].
-    pub(crate) fn damage_repairably(&mut self, node: usize, key: u32) -> bool {
+    /// Like [`corrupt`](Self::corrupt), but leaves the key listable unless another owner has a version of it.
+    /// Otherwise no node could name the key to repair it: see [`Disk::corrupt_scannable`].
+    pub(crate) fn corrupt_repairably(&mut self, node: usize, key: u32) -> bool {
         let is_known_elsewhere = self.layout.owners[index_of(key)]
             .iter()
             .filter(|&&owner| owner != node)
             .filter_map(|&owner| self.record(owner, key))
             .any(|record| !record.version_set.version_vector().is_empty());
         if is_known_elsewhere {
-            self.damage(node, key)
+            self.corrupt(node, key)
         } else {
-            self.damage_by(node, key, Disk::rot_readable)
+            self.corrupt_with(node, key, Disk::corrupt_scannable)
         }
     }
 
-    fn damage_by(
+    fn corrupt_with(
         &mut self,
         node: usize,
         key: u32,
         corruption: fn(&mut Disk, &Bytes) -> bool,
     ) -> bool {
         let stored = &self.layout.store_keys[index_of(key)];
-        let damaged = corruption(&mut self.processes[node].disk, stored);
-        if damaged {
-            self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
+        let corrupt = corruption(&mut self.processes[node].disk, stored);
+        if corrupt {
+            self.record_corruption(node, self.layout.record_keys[index_of(key)].clone());
         }
-        damaged
+        corrupt
     }
 
     /// Destroys the disk block that holds a node's record of this key, and the rest of its collection.
@@ -640,7 +640,7 @@ impl World {
 
     /// Replaces a node's record of a key by that of another key; false if it holds none.
     pub fn misdirect(&mut self, node: usize, key: u32) -> bool {
-        self.damage_by(node, key, Disk::misdirect)
+        self.corrupt_with(node, key, Disk::misdirect)
     }
 
     /// Returns the encoded record of a key on a node's synced disk.
@@ -653,7 +653,7 @@ impl World {
     pub fn revert_record(&mut self, node: usize, key: u32, old: Bytes) {
         let stored = &self.layout.store_keys[index_of(key)];
         self.processes[node].disk.overwrite(stored, old);
-        self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
+        self.record_corruption(node, self.layout.record_keys[index_of(key)].clone());
         self.read_oracle.record_silent_loss(key, self.now);
     }
 
@@ -662,7 +662,7 @@ impl World {
         let stored = &self.layout.store_keys[index_of(key)];
         let lost = self.processes[node].disk.lose_record(stored);
         if lost {
-            self.record_damage(node, self.layout.record_keys[index_of(key)].clone());
+            self.record_corruption(node, self.layout.record_keys[index_of(key)].clone());
             self.read_oracle.record_silent_loss(key, self.now);
         }
         lost

@@ -99,7 +99,7 @@ pub enum Corruption {
     LyingDisk(usize),
     /// This node loses power, and the last synced commits in its storage journal (write-ahead log) are lost
     /// too.
-    DamagedJournal(usize, u64),
+    CorruptJournal(usize, u64),
     /// This node restarts on a copy of the other node's data directory.
     CloneDirectory(usize, usize, u64),
 }
@@ -129,7 +129,7 @@ enum FaultClass {
     Wipe,
     Restore,
     LyingDisk,
-    DamagedJournal,
+    CorruptJournal,
     CloneDirectory,
     Straggler,
     DiskLoss,
@@ -232,7 +232,7 @@ impl Nemesis {
             | FaultClass::Wipe
             | FaultClass::Restore
             | FaultClass::LyingDisk
-            | FaultClass::DamagedJournal
+            | FaultClass::CorruptJournal
             | FaultClass::CloneDirectory => {
                 let (name, corruption) = self.corruption(class, duration);
                 (name, Fault::Corruption(corruption))
@@ -263,8 +263,8 @@ impl Nemesis {
             ("restore", Corruption::Restore(victim, duration))
         } else if class == FaultClass::LyingDisk {
             ("lying_disk", Corruption::LyingDisk(victim))
-        } else if class == FaultClass::DamagedJournal {
-            ("damaged_journal", Corruption::DamagedJournal(victim, duration))
+        } else if class == FaultClass::CorruptJournal {
+            ("damaged_journal", Corruption::CorruptJournal(victim, duration))
         } else if class == FaultClass::CloneDirectory {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
             ("clone", Corruption::CloneDirectory(victim, other, duration))
@@ -388,7 +388,7 @@ fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass>
         (extras.wipe, FaultClass::Wipe),
         (extras.restore, FaultClass::Restore),
         (extras.lying_disk, FaultClass::LyingDisk),
-        (extras.damaged_journal, FaultClass::DamagedJournal),
+        (extras.corrupt_journal, FaultClass::CorruptJournal),
         (extras.cloned_directory, FaultClass::CloneDirectory),
         (classes.straggler, FaultClass::Straggler),
         (classes.disk_loss, FaultClass::DiskLoss),

@@ -16,7 +16,7 @@ pub struct DirFaults {
     /// forgets a dot that it has issued, and cannot detect that.
     pub lying_disk: bool,
     /// The end of a journal is lost although it was synced.
-    pub damaged_journal: bool,
+    pub corrupt_journal: bool,
     /// A node starts on a copy of another node's data directory.
     pub cloned_directory: bool,
 }
@@ -27,7 +27,7 @@ impl DirFaults {
         wipe: false,
         restore: false,
         lying_disk: false,
-        damaged_journal: false,
+        corrupt_journal: false,
         cloned_directory: false,
     };
 
@@ -39,7 +39,7 @@ impl DirFaults {
             (self.wipe, "wipe"),
             (self.restore, "restore"),
             (self.lying_disk, "lying_disk"),
-            (self.damaged_journal, "damaged_journal"),
+            (self.corrupt_journal, "damaged_journal"),
             (self.cloned_directory, "clone"),
         ];
         let on = all.into_iter().filter_map(|(on, name)| on.then_some(name));
@@ -55,7 +55,7 @@ impl DirFaults {
                 "wipe" => faults.wipe = true,
                 "restore" => faults.restore = true,
                 "lying_disk" => faults.lying_disk = true,
-                "damaged_journal" => faults.damaged_journal = true,
+                "damaged_journal" => faults.corrupt_journal = true,
                 "clone" => faults.cloned_directory = true,
                 _ => return None,
             }

@@ -19,7 +19,7 @@ impl Options {
         classes.stalled_links = rng.chance(300_000);
         classes.partial_partitions = rng.chance(400_000);
         classes.overload = rng.chance(150_000);
-        if classes.harm_records() {
+        if classes.corrupts_records() {
             self.workload.w_min = 2;
         }
         self.net.latency_spread = *rng.pick(&[1, 1, 4, 16]);
@@ -53,11 +53,11 @@ impl Options {
     /// In some runs, one node loses its data directory from time to time.
     pub(super) fn with_lost_directories(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0907);
-        if !self.classes.harm_records() && rng.chance(500_000) {
+        if !self.classes.corrupts_records() && rng.chance(500_000) {
             self.dir_faults = DirFaults {
                 wipe: rng.chance(500_000),
                 restore: rng.chance(500_000),
-                damaged_journal: rng.chance(500_000),
+                corrupt_journal: rng.chance(500_000),
                 cloned_directory: rng.chance(300_000),
                 lying_disk: false,
             };
@@ -94,8 +94,8 @@ impl Options {
     /// In some runs, a joining node that votes on strong keys loses its data directory.
     pub(super) fn with_wiped_joiners(mut self) -> Self {
         let joins = self.ring_interval.is_some() && self.spare > 0 && self.strong.clients > 0;
-        let is_sound = self.dir_faults == DirFaults::NONE && !self.classes.harm_records();
-        if joins && is_sound && Rng::new(self.seed, 0x0925).chance(400_000) {
+        let is_intact = self.dir_faults == DirFaults::NONE && !self.classes.corrupts_records();
+        if joins && is_intact && Rng::new(self.seed, 0x0925).chance(400_000) {
             self.classes.wiped_joiner = true;
             self.dir_faults.wipe = true;
             self.workload.w_min = 2;
@@ -150,8 +150,8 @@ impl Options {
     /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
     pub(super) fn with_lost_nodes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0932);
-        let is_sound = self.dir_faults == DirFaults::NONE && !self.classes.harm_records();
-        if self.ring_interval.is_some() && is_sound && rng.chance(500_000) {
+        let is_intact = self.dir_faults == DirFaults::NONE && !self.classes.corrupts_records();
+        if self.ring_interval.is_some() && is_intact && rng.chance(500_000) {
             let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(LossTiming::InPhase);
             self.node_loss = Some(*rng.pick(&[&steps[..], &[LossTiming::AnyTime]].concat()));
             self.workload.w_min = 2;

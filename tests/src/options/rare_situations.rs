@@ -16,7 +16,7 @@ impl Options {
     pub(super) fn with_targeted_faults(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0917);
         self.disk.read_mean = *rng.pick(&[10 * US, 100 * US, MS, 3 * MS]);
-        if self.classes.harm_records() || !rng.chance(350_000) {
+        if self.classes.corrupts_records() || !rng.chance(350_000) {
             return self;
         }
         if self.ring_interval.is_some() && rng.chance(200_000) {
@@ -62,7 +62,7 @@ impl Options {
         let hangs = rng.chance(300_000);
         let classes = &self.classes;
         let is_targeted = classes.ring_phase_faults || classes.straggler || classes.slow_restore;
-        if !classes.harm_records() && !is_targeted && rng.chance(120_000) {
+        if !classes.corrupts_records() && !is_targeted && rng.chance(120_000) {
             self = self.disk_loss(&mut rng);
         }
         self.classes.hanging_reads = hangs;
@@ -98,7 +98,7 @@ impl Options {
     /// In some runs, three members hold all keys, and are replaced one after the other.
     pub(super) fn with_replacements(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x091a);
-        if self.classes.harm_records() || !rng.chance(60_000) {
+        if self.classes.corrupts_records() || !rng.chance(60_000) {
             return self;
         }
         self.nodes = 3;
@@ -247,9 +247,9 @@ impl Options {
     /// No fault destroys data in these runs, because there may be no second copy.
     pub(super) fn with_small_rings(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0930);
-        let is_sound = self.dir_faults == DirFaults::NONE && !self.classes.harm_records();
+        let is_intact = self.dir_faults == DirFaults::NONE && !self.classes.corrupts_records();
         let changes = self.ring_interval.is_some() && !self.replaces_all_owners;
-        if changes && is_sound && self.node_loss.is_none() && rng.chance(500_000) {
+        if changes && is_intact && self.node_loss.is_none() && rng.chance(500_000) {
             self.nodes = 1 + rng.index(2);
             self.spare = 3 - self.nodes + rng.index(2);
         }

@@ -151,7 +151,7 @@ impl Options {
     fn with_overlap_bucket(mut self) -> Self {
         let keeps_copies = self.dir_faults == DirFaults::NONE
             && self.node_loss.is_none()
-            && !self.classes.harm_records()
+            && !self.classes.corrupts_records()
             && self.strong.corruption == 0;
         if self.ring_interval.is_some() && keeps_copies {
             let mut rng = Rng::new(self.seed, 0x0944);
@@ -164,12 +164,12 @@ impl Options {
     /// disk loses data. In half of the other runs without data loss, one node of a larger site dies.
     fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
         let mut rng = Rng::new(self.seed, 0x0943);
-        let is_sound = self.dir_faults == DirFaults::NONE
-            && !self.classes.harm_records()
+        let is_intact = self.dir_faults == DirFaults::NONE
+            && !self.classes.corrupts_records()
             && self.strong.corruption == 0;
         let loses_site =
-            is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000);
-        if is_sound && !loses_site && nodes_in[0] > 3 && rng.chance(500_000) {
+            is_intact && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000);
+        if is_intact && !loses_site && nodes_in[0] > 3 && rng.chance(500_000) {
             self.sites.loses_one_node = true;
             self.workload.w_min = 2;
         }

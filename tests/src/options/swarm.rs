@@ -177,7 +177,7 @@ const DESTRUCTIVE_FAULTS: &[WeightedFeature] = &[
     }),
     ("old_directory", 2, |run, rng, _| {
         run.dir_faults.restore = true;
-        run.dir_faults.damaged_journal = rng.chance(300_000);
+        run.dir_faults.corrupt_journal = rng.chance(300_000);
         run.dir_faults.cloned_directory = rng.chance(300_000);
     }),
     ("dead_node", 1, |run, rng, scale| {

@@ -121,7 +121,7 @@ impl World {
                 "a placement has changed",
             )
             || excuse_if(
-                self.damages
+                self.corruptions
                     .iter()
                     .any(|it| it.affects_directory(consumer.snapshot_at)),
                 RESYNC_GUARANTEE,

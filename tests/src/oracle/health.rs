@@ -268,7 +268,7 @@ impl World {
             && owners.iter().all(|owner| {
                 healthy.contains(owner)
                     && self.is_healthy(*owner, HealthLevel::HasSpace, since)
-                    && !self.is_damaged(*owner, key, since)
+                    && !self.is_corrupt(*owner, key, since)
             })
     }
 
@@ -499,12 +499,12 @@ impl World {
         let responds = |other: usize| {
             self.are_connected(node, other, since) && self.is_healthy(other, level, since)
         };
-        let is_sound = |owner: &&usize| {
+        let is_intact = |owner: &&usize| {
             responds(**owner)
-                && !self.is_damaged(**owner, read.key, since)
+                && !self.is_corrupt(**owner, read.key, since)
                 && !self.health.was_unregistered(**owner, began)
         };
-        let replicas = owners.iter().filter(is_sound).count();
+        let replicas = owners.iter().filter(is_intact).count();
         let ring = &self.rings.newest().ring;
         let fallbacks = (0..self.processes.len()).filter(|other| {
             let is_member = ring.member(self.processes[*other].id).is_some();
@@ -587,13 +587,13 @@ impl World {
         // A node outside the ring is unknown to some members just after it starts.
         let id = self.processes[node].id;
         let is_member = self.rings.newest().ring.member(id).is_some();
-        let harmed = |node: &usize| self.is_damaged(*node, read.key, began);
+        let is_corrupt = |node: &usize| self.is_corrupt(*node, read.key, began);
         let is_busy = !self.options.has_default_limits()
             && self.health.overloaded_at.iter().any(|at| *at >= Some(began));
         let has_cause = !is_final_check
             || !is_member
             || is_busy
-            || owners.iter().any(harmed)
+            || owners.iter().any(is_corrupt)
             || !owners.iter().all(is_connected);
         if error.code != ErrorCode::Overloaded
             && !excuse_if(
@@ -660,12 +660,12 @@ impl World {
         };
         let owners = &self.local_owners(node, key);
         let replicas = |level: HealthLevel| {
-            let sound = |node: &&usize| {
+            let intact = |node: &&usize| {
                 owners.contains(node)
-                    && !self.is_damaged(**node, key, since)
+                    && !self.is_corrupt(**node, key, since)
                     && self.is_healthy(**node, level, since)
             };
-            all.iter().filter(sound).count()
+            all.iter().filter(intact).count()
         };
         let Call::Write(index) = attempt.call else {
             return None;

@@ -156,19 +156,19 @@ impl World {
             let values = self.values_on(other, &key);
             copies.extend(values.into_iter().map(|dot| (other, dot)));
         }
-        self.damages[node].lost_records.push(LostRecord { key, copies });
+        self.corruptions[node].lost_records.push(LostRecord { key, copies });
     }
 
     /// Checks the lost records whose gaps a node's latest commit has closed.
     pub(crate) fn check_closed_gaps(&mut self, node: usize) {
-        if self.damages[node].lost_records.is_empty() {
+        if self.corruptions[node].lost_records.is_empty() {
             return;
         }
         let gaps = self.processes[node].disk.gaps();
-        let (open, closed): (Vec<_>, Vec<_>) = mem::take(&mut self.damages[node].lost_records)
+        let (open, closed): (Vec<_>, Vec<_>) = mem::take(&mut self.corruptions[node].lost_records)
             .into_iter()
             .partition(|lost| gaps.iter().any(|gap| contains(*gap, &lost.key)));
-        self.damages[node].lost_records = open;
+        self.corruptions[node].lost_records = open;
         for lost in closed {
             self.record_check(self.check_refilled(node, &lost));
         }

@@ -519,7 +519,7 @@ impl World {
         let is_lost = |owners: &Vec<usize>| {
             owners
                 .iter()
-                .all(|owner| self.is_damaged(*owner, number, since))
+                .all(|owner| self.is_corrupt(*owner, number, since))
         };
         if excuse_if(
             lacks.iter().any(is_lost),
@@ -661,11 +661,11 @@ impl World {
             }
             owned_by.remove(&op.key);
             let others = self.layout.owners[index_of(op.key)].iter();
-            let sound = |other: &&usize| {
+            let intact = |other: &&usize| {
                 let again = self.message_oracle.lost_at.get(other);
                 **other != node && again.is_none_or(|again| *again < lost.at)
             };
-            let mut others = others.filter(sound);
+            let mut others = others.filter(intact);
             if let Some(other) = others.find(|other| self.holds_write(**other, index))
                 && !is_excused()
             {

@@ -70,7 +70,7 @@ impl World {
             event,
             NodeEvent::DirectoryFenced { .. } | NodeEvent::Rebuilding { .. }
         ) {
-            self.record_directory_damage(node);
+            self.record_directory_corruption(node);
         }
     }
 
@@ -122,7 +122,7 @@ impl World {
             NodeEvent::EqualDotsDiffer { .. } => self.fail_on_event("causality (P2, W1, W4)", event),
             // The simulated network never corrupts messages, so a damaged message means that its sender
             // passed on bad data.
-            NodeEvent::DamagedMessage { .. } => self.fail_on_event("no phantom (P8)", event),
+            NodeEvent::CorruptMessage { .. } => self.fail_on_event("no phantom (P8)", event),
             NodeEvent::UnreadableConfig { .. } | NodeEvent::UnreadableMetadata(_) => {
                 self.fail_on_event(super::upgrade_formats::GUARANTEE, event)
             }
@@ -499,7 +499,7 @@ impl World {
     fn is_lost_to_corruption(&self, read: &PendingRead, index: OpIndex) -> bool {
         let owners = &self.layout.owner_names[index_of(read.key)];
         (0..self.processes.len()).any(|node| {
-            self.is_damaged(node, read.key, read.started)
+            self.is_corrupt(node, read.key, read.started)
                 && owners.contains(&self.layout.names[node])
                 && !self.holds_write(node, index)
         })
@@ -572,10 +572,10 @@ impl World {
         // one copy fewer.
         let w = w.min(holders).min(self.effective_primaries(reply));
         // If the only replica is damaged, only fallbacks may be left with the write, and reads need not ask
-        // those. `Session::damaged` allows for later damage.
+        // those. `Session::record_corruption` allows for later damage.
         let alone = reply.primaries == 1 && reply.hinted > 0;
         let may_lose = (0..self.processes.len()).any(|node| {
-            self.is_damaged(node, key, started)
+            self.is_corrupt(node, key, started)
                 && reply.durable_on.contains(&self.layout.names[node])
         });
         let reason = "the only replica that holds a write may lose it";

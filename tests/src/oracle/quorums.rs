@@ -474,7 +474,7 @@ impl World {
         self.check_responses(node, quorum, &majority, fallbacks)
             .or_else(|problem| {
                 let is_lost = !quorum.has_condition
-                    && self.damages[node].affects_token(
+                    && self.corruptions[node].affects_token(
                         Some(quorum.bucket.id),
                         quorum.token.get(),
                         quorum.arrived,

@@ -46,7 +46,7 @@ pub struct ReadOracle {
     /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
     restored_at: Vec<Option<u64>>,
     /// Per key: when one of its copies was last damaged in any way.
-    damaged_at: Vec<Option<u64>>,
+    corrupted_at: Vec<Option<u64>>,
     /// In a last-write-wins bucket: the oracle that checks reads by timestamp instead of by causality.
     pub lww: Option<LwwOracle>,
 }
@@ -79,7 +79,7 @@ impl ReadOracle {
             frontiers: vec![Vec::new(); keys],
             lost_at: vec![None; keys],
             restored_at: vec![None; keys],
-            damaged_at: vec![None; keys],
+            corrupted_at: vec![None; keys],
             lww: lww.then(|| LwwOracle::new(keys)),
         }
     }
@@ -112,8 +112,8 @@ impl ReadOracle {
     }
 
     /// Records that a copy of a key was damaged. Its repair cannot restore a write that no other replica has.
-    pub(super) fn damaged(&mut self, key: u32, at: u64) {
-        self.damaged_at[index_of(key)] = Some(at);
+    pub(super) fn record_corruption(&mut self, key: u32, at: u64) {
+        self.corrupted_at[index_of(key)] = Some(at);
     }
 
     /// Returns whether every set of `r` replicas includes one that holds this write.
@@ -143,7 +143,7 @@ impl ReadOracle {
     /// rely on. A replica that has since lost the record does not count.
     fn copies_left(&self, key: u32, r: u8, w: u8, at: u64) -> u8 {
         let lost =
-            self.lost_since(key, at) || w == 1 && self.damaged_at[index_of(key)] >= Some(at);
+            self.lost_since(key, at) || w == 1 && self.corrupted_at[index_of(key)] >= Some(at);
         let restored = self.restored_at[index_of(key)].is_some_and(|back| at <= back);
         w.saturating_sub(u8::from(lost) + u8::from(r == 1 && restored))
     }

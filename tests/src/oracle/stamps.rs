@@ -262,7 +262,7 @@ impl World {
                     && self.now < op.started + FORWARDS_AFTER
                     && self.rings.is_stable()
                     && self.rings.since(op.started).count() == 1
-                    && !self.is_damaged(node, op.key, op.started) =>
+                    && !self.is_corrupt(node, op.key, op.started) =>
             {
                 let collected = self
                     .read_oracle

@@ -227,8 +227,8 @@ impl World {
                 let since = self.rings.adopted_at(known);
                 let is_corrupt = |item: &KeyItem| {
                     let token = Token::of(TOKEN_SEED, BUCKET, &item.key).get();
-                    let mut damages = self.damages.iter();
-                    item.digest.is_none() && damages.any(|it| it.affects_token(first, token, since))
+                    let mut corruptions = self.corruptions.iter();
+                    item.digest.is_none() && corruptions.any(|it| it.affects_token(first, token, since))
                 };
                 loaded.clone().count() == KEYS.len()
                     || oracle.may_be_empty(known)

@@ -24,7 +24,7 @@ use crate::{
 
 const SECOND: u64 = 1_000_000_000;
 /// The most records that are damaged before the final scrub.
-const DAMAGED_MAX: usize = 6;
+const CORRUPT_RECORDS_MAX: usize = 6;
 
 /// An operator who drains random nodes, puts them back into service, and changes the transfer share.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl World {
         if self.violation.is_some() || self.options.dir_faults.lying_disk {
             return Ok(());
         }
-        let damaged = self.damage_some();
+        let corrupt = self.corrupt_random_records();
         self.reported_corrupt.clear();
         let limit = self.now + maintenance::SCRUB_TIME_MAX;
         for node in 0..self.processes.len() {
@@ -110,7 +110,7 @@ impl World {
                     return Ok(());
                 }
             }
-            for &(_, key) in damaged.iter().filter(|(struck, _)| *struck == node) {
+            for &(_, key) in corrupt.iter().filter(|(struck, _)| *struck == node) {
                 // Allow five more seconds: a node that has the record in its cache overwrites the damage
                 // without reporting it.
                 let soon = self.now + 5 * SECOND;
@@ -147,13 +147,13 @@ impl World {
 
     /// Damages some records. Returns the copies that the scrub must find. The other damaged copies can
     /// no longer be read at all, and are found by comparing replicas.
-    fn damage_some(&mut self) -> BTreeSet<(usize, u32)> {
+    fn corrupt_random_records(&mut self) -> BTreeSet<(usize, u32)> {
         let mut rng = Rng::new(self.options.seed, 0x5c0b);
         // Draws the keys of which a second copy is damaged.
         let mut second = Rng::new(self.options.seed, 0x5c0c);
-        let mut damaged = BTreeSet::new();
+        let mut corrupt = BTreeSet::new();
         let mut struck = BTreeSet::new();
-        for _ in 0..DAMAGED_MAX {
+        for _ in 0..CORRUPT_RECORDS_MAX {
             let key = rng.index(self.options.workload.keys);
             let owners = self.layout.owners[key].clone();
             let mut nodes = vec![*rng.pick(&owners)];
@@ -171,12 +171,12 @@ impl World {
                 continue;
             }
             for node in nodes {
-                if self.damage_repairably(node, key) && self.record_bytes(node, key).is_some() {
-                    damaged.insert((node, key));
+                if self.corrupt_repairably(node, key) && self.record_bytes(node, key).is_some() {
+                    corrupt.insert((node, key));
                 }
             }
         }
-        damaged
+        corrupt
     }
 
     /// Returns whether a key has a value that does not expire, so that it cannot be garbage-collected.
@@ -297,13 +297,13 @@ mod tests {
         story.put(node, 0, None);
         story.wait(1_000);
         let world = &mut story.world;
-        let sound = world.record_bytes(node, 0).expect("it is there");
+        let intact = world.record_bytes(node, 0).expect("it is there");
         for (other, copies) in [(second, 2), (third, 1)] {
             assert!(world.lose_record(other, 0));
             let mut unlistable = false;
             for _ in 0..64 {
-                world.revert_record(node, 0, sound.clone());
-                assert!(world.damage_repairably(node, 0));
+                world.revert_record(node, 0, intact.clone());
+                assert!(world.corrupt_repairably(node, 0));
                 assert_eq!(world.records_stored(), copies);
                 unlistable |= world.processes[node].disk.objects().is_none();
             }

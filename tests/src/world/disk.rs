@@ -18,7 +18,7 @@ use quorate_core::storage::{
 };
 use quorate_store::{
     ScanBounds, Durability, Engine, MemoryEngine, OpenReport, Persist, CommitWorker,
-    memory::{DiskImage, Rot},
+    memory::{DiskImage, ValueCorruption},
 };
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
@@ -375,48 +375,48 @@ impl Disk {
     }
 
     /// Simulates a power cut that also destroys synced commits at the end of the journal.
-    pub fn damage_journal(&mut self) {
+    pub fn corrupt_journal(&mut self) {
         self.commit_group.clear();
         self.waiting.clear();
         let engine = self.worker.engine_mut();
-        engine.crash_with_damage(&mut self.engine_rng);
+        engine.crash_with_corruption(&mut self.engine_rng);
     }
 
     /// Damages one stored object, or one of its pieces; false if it is not there.
-    pub fn rot(&mut self, key: &Bytes) -> bool {
+    pub fn corrupt(&mut self, key: &Bytes) -> bool {
         if self.rng.chance(500_000) && self.rot_piece(key) {
             return true;
         }
-        let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate, Rot::Unreadable]);
-        self.rot_as(key, rot)
+        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate, ValueCorruption::Unreadable]);
+        self.corrupt_as(key, rot)
     }
 
-    /// Like [`rot`](Self::rot), but scans can still pass the object. Only a write repairs an unreadable
+    /// Like [`corrupt`](Self::corrupt), but scans can still pass the object. Only a write repairs an unreadable
     /// object here, and a former owner gets none. The real engine drops the block: see `lose_block`.
-    pub fn rot_readable(&mut self, key: &Bytes) -> bool {
-        let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate]);
-        self.rng.chance(500_000) && self.rot_piece(key) || self.rot_as(key, rot)
+    pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
+        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate]);
+        self.rng.chance(500_000) && self.rot_piece(key) || self.corrupt_as(key, rot)
     }
 
     /// Damages one stored object in this way; false if it is not there.
-    pub fn rot_as(&mut self, key: &Bytes, rot: Rot) -> bool {
+    pub fn corrupt_as(&mut self, key: &Bytes, rot: ValueCorruption) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.engine_rng, Table::Objects, key, rot)
+        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, rot)
     }
 
     /// Corrupts one hint in this way.
-    pub fn rot_hint(&mut self, key: &Bytes, rot: Rot) {
+    pub fn corrupt_hint(&mut self, key: &Bytes, rot: ValueCorruption) {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.engine_rng, Table::Hints, key, rot);
+        engine.corrupt_key(&mut self.engine_rng, Table::Hints, key, rot);
     }
 
     /// Damages the first piece of a stored object; false if it has none.
     pub fn rot_piece(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
-        let rot = *self.rng.pick(&[Rot::Flip, Rot::Remove, Rot::Unreadable]);
+        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Remove, ValueCorruption::Unreadable]);
         let engine = self.worker.engine_mut();
         let first = pieces::keys(key, &record).next();
-        first.is_some_and(|piece| engine.rot_key(&mut self.engine_rng, Table::Pieces, &piece, rot))
+        first.is_some_and(|piece| engine.corrupt_key(&mut self.engine_rng, Table::Pieces, &piece, rot))
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
@@ -433,7 +433,7 @@ impl Disk {
     /// Replaces one stored object by the value of another; false if it is not there.
     pub fn misdirect(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.engine_rng, Table::Objects, key, Rot::Misdirect)
+        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, ValueCorruption::Misdirect)
     }
 
     /// Silently replaces one stored object.
@@ -450,7 +450,7 @@ impl Disk {
     /// Silently removes one stored object; false if it is not there.
     pub fn lose_record(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.rot_key(&mut self.engine_rng, Table::Objects, key, Rot::Remove)
+        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, ValueCorruption::Remove)
     }
 }
 
@@ -502,14 +502,14 @@ mod tests {
             let value = key.clone();
             Write::Put { table, key, value }
         });
-        for damaged in &keys {
+        for corrupt in &keys {
             let mut disk = Disk::new(Options::from_seed(1).disk, Rng::new(1, 0));
             let engine = disk.worker.engine_mut();
             assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
-            assert!(engine.rot_key(&mut disk.engine_rng, table, damaged, Rot::Unreadable));
+            assert!(engine.corrupt_key(&mut disk.engine_rng, table, corrupt, ValueCorruption::Unreadable));
             assert_eq!(disk.keys(table), keys);
             let readable = disk.readable(table);
-            let others = keys.iter().filter(|key| *key != damaged);
+            let others = keys.iter().filter(|key| *key != corrupt);
             assert!(readable.iter().map(|(key, _)| key).eq(others));
         }
     }

@@ -143,10 +143,10 @@ proptest! {
         let cut = cut.index(body.len());
         prop_assert!(Request::decode(*kind, &body[..cut]).is_err());
         prop_assert!(Response::decode(*kind, &body[..cut]).is_err());
-        let mut damaged = body.to_vec();
-        let at = flip.0.index(damaged.len());
-        damaged[at] ^= flip.1;
-        let _ = Request::decode(*kind, &damaged);
-        let _ = Response::decode(*kind, &damaged);
+        let mut corrupt = body.to_vec();
+        let at = flip.0.index(corrupt.len());
+        corrupt[at] ^= flip.1;
+        let _ = Request::decode(*kind, &corrupt);
+        let _ = Response::decode(*kind, &corrupt);
     }
 }

@@ -43,7 +43,7 @@ pub enum Event {
         from: NodeId,
     },
     /// A peer sent a record that failed its checksum, and this node dropped the record.
-    DamagedMessage {
+    CorruptMessage {
         /// The sender.
         from: NodeId,
     },
@@ -187,7 +187,7 @@ pub enum Event {
         /// Total size of the records read, in bytes.
         bytes: u64,
         /// Number of damaged records.
-        damaged: u64,
+        corrupt: u64,
     },
     /// A member has a new address.
     MemberMoved {

@@ -508,7 +508,7 @@ impl AntiEntropy {
         if self.next_tick <= now {
             self.tick(cx);
         }
-        self.scrub.reread_damaged(cx, recovering);
+        self.scrub.reread_corrupt(cx, recovering);
         self.scan_next_page(cx);
         self.bucket_deleter.on_timeout(cx, &self.forest);
         let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);

@@ -480,9 +480,9 @@ impl LocalCopy {
             return None;
         };
         let key = &self.snapshot.key;
-        let is_sound =
-            cx.replica.damage_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
-        (is_sound && cx.replica.range_trackers.prove_unchanged(watch, key.store_key()))
+        let is_intact =
+            cx.replica.corruption_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
+        (is_intact && cx.replica.range_trackers.prove_unchanged(watch, key.store_key()))
             .then(|| Arc::clone(stored))
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::{
     effect::event::Event,
-    replica::{Caller, Damage, Job},
+    replica::{Caller, Corruption, Job},
     runtime::{context::Cx, operation::Operations},
     serve::{get::quorum_read::ReadOp, strong::recover::RecoveryOp},
     storage::gap::in_gaps,
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts the damaged records that this process has found and repaired.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DamageTotals {
+pub(crate) struct CorruptionTotals {
     pub(crate) found: u64,
     /// Unreadable records that were replaced by a readable record.
     pub(crate) repaired: u64,
@@ -29,15 +29,15 @@ pub(crate) struct DamageTotals {
 pub(crate) fn recover(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    totals: &mut DamageTotals,
-    damage: &Damage,
+    totals: &mut CorruptionTotals,
+    corruption: &Corruption,
 ) {
-    let record_key = &damage.location().key;
-    let is_hint = damage.location().is_hint();
+    let record_key = &corruption.location().key;
+    let is_hint = corruption.location().is_hint();
     if !is_hint && operations.recoveries().contains_key(record_key) {
         return;
     }
-    if is_hint || matches!(damage, Damage::Unreadable(_)) {
+    if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
         totals.found += u64::from(!cx.replica.is_unrecoverable(record_key));
         // A gap is reported as a whole, because it may contain any number of keys.
         if is_hint || !in_gaps(&cx.cluster.gaps, record_key.bucket, record_key.token) {

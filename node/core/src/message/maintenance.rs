@@ -36,7 +36,8 @@ pub struct ScrubProgress {
     /// Total size of the records read, in bytes.
     pub bytes: u64,
     /// Damaged records found.
-    pub damaged: u64,
+    #[serde(rename = "damaged")]
+    pub corrupt: u64,
     /// Time since the last pass ended, in milliseconds.
     pub ended_ms_ago: Option<u64>,
     /// The rate and the time left of the running pass.

@@ -43,7 +43,7 @@ pub struct Limits {
     pub recoveries_max: usize,
     /// Damaged records being tracked (`damages`). Beyond that, the oldest is dropped, and found
     /// again when its key is next accessed.
-    pub damages_max: usize,
+    pub corrupt_records_max: usize,
     /// Pages that this node reads at once for listings (`scans`), and for transfers (`transfer_reads`).
     pub scans_max: usize,
     /// A page of a transfer ends with the record that brings it to this many bytes. A node holds up to 64.
@@ -155,7 +155,7 @@ impl Default for Limits {
             hint_bytes_max: 1 << 30,
             hints_max: 1 << 22,
             recoveries_max: 64,
-            damages_max: 4_096,
+            corrupt_records_max: 4_096,
             scans_max: 64,
             transfer_page_bytes: 1 << 20,
             listing_records_max: 50_000,

@@ -204,7 +204,7 @@ impl Components {
             shared.replica.on_gap_closed(*gap);
         }
         if change.opened.is_empty() {
-            self.damage_totals.repaired += change.closed.len() as u64;
+            self.corruption_totals.repaired += change.closed.len() as u64;
             shared.out.event(Event::GapRefilled);
         }
         self.record_gaps(shared, change.opened);
@@ -224,7 +224,7 @@ impl Components {
                     shared.replica.on_gap_opened(shared.out.ticket_counter());
                 }
                 self.derived_tables().invalidate(&shared.cx(), RecordLoss::Gap(gap));
-                self.damage_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
+                self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();
                 self.reports.report_soon(shared.cluster.now.mono);

@@ -17,7 +17,7 @@ use crate::{
         hints::HintedHandoff,
         lifecycle::directory_state::DirectoryState,
         rebalance::Rebalancer,
-        record_recovery::DamageTotals,
+        record_recovery::CorruptionTotals,
         progress_reports::{ProgressReports, polling::ProgressPoller},
     },
     runtime::{
@@ -73,7 +73,7 @@ pub(crate) struct Components {
     pub(crate) polling: ProgressPoller,
     /// Moves data to its new owners.
     pub(crate) rebalance: Rebalancer,
-    pub(crate) damage_totals: DamageTotals,
+    pub(crate) corruption_totals: CorruptionTotals,
     /// A scrub runs before each compaction. This is the number of the scrub request that the latest
     /// compaction waits for; zero if there is none.
     pub(crate) compaction_requested: u64,
@@ -112,7 +112,7 @@ impl Components {
             reports: ProgressReports::new(cluster, rebalance.is_clean()),
             polling: ProgressPoller::default(),
             rebalance,
-            damage_totals: DamageTotals::default(),
+            corruption_totals: CorruptionTotals::default(),
             compaction_requested: 0,
             next_upkeep: now + UPKEEP_INTERVAL,
             store_failed: false,

@@ -68,14 +68,14 @@ impl Components {
                 self.receive(shared, me, message);
             } else if let Some(event) = shared.out.poll_internal_event() {
                 self.route_internal_event(shared, event);
-            } else if let Some(damage) = shared.replica.poll_damaged() {
-                if !damage.location().is_hint() {
+            } else if let Some(corruption) = shared.replica.poll_corruption() {
+                if !corruption.location().is_hint() {
                     self.anti_entropy
-                        .invalidate_leaf_of(damage.location().key.token);
+                        .invalidate_leaf_of(corruption.location().key.token);
                 }
                 let operations = &mut self.operations;
-                let totals = &mut self.damage_totals;
-                recover(&mut shared.cx(), operations, totals, &damage);
+                let totals = &mut self.corruption_totals;
+                recover(&mut shared.cx(), operations, totals, &corruption);
             } else if let Some(output) = shared.cluster.gossip.poll_output() {
                 self.route_gossip(shared, output);
             } else if let Some(handle) = shared
@@ -102,8 +102,8 @@ impl Components {
         if change.location.is_hint() {
             self.hints.on_hints_changed(shared.cluster.now.mono);
         } else {
-            if change.repairs_damage() {
-                self.damage_totals.repaired += 1;
+            if change.repairs_corruption() {
+                self.corruption_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
             self.derived_tables().on_write_finished(&shared.cx(), Some(change));

@@ -342,7 +342,7 @@ impl<'a> StateView<'a> {
     /// Returns the number of damaged records that were repaired since the start.
     #[must_use]
     pub fn repaired_records(self) -> u64 {
-        self.components.damage_totals.repaired
+        self.components.corruption_totals.repaired
     }
 
     /// The state of replication between this node and each of its peers.
@@ -554,8 +554,8 @@ impl<'a> StateView<'a> {
             ),
             (
                 "damages",
-                self.shared.replica.damaged_record_count(),
-                self.shared.cluster.limits.damages_max,
+                self.shared.replica.corrupt_record_count(),
+                self.shared.cluster.limits.corrupt_records_max,
             ),
         ];
         let (tasks, tasks_max) = self.components.gc.voter.load();
@@ -578,8 +578,8 @@ impl<'a> StateView<'a> {
     pub fn status(self) -> NodeStatus {
         // The server's count survives restarts, but lags by a few seconds.
         let stored = self.shared.cluster.host_status.corruption_findings;
-        let corrupt = self.components.damage_totals.found.max(stored);
-        let repaired = self.components.damage_totals.repaired;
+        let corrupt = self.components.corruption_totals.found.max(stored);
+        let repaired = self.components.corruption_totals.repaired;
         let (behind_keys, oldest) = self.components.anti_entropy.repair_backlog();
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
         let failures = self.shared.cluster.host_status.unreachable.iter();

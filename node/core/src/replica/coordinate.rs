@@ -60,7 +60,7 @@ impl Replica {
             self.counters
                 .build_on_delivered_hint(location, gc_epoch, &mut intent);
         }
-        let suspect = entry.latest.is_suspect() && !self.damages.is_unrecoverable(&location.key);
+        let suspect = entry.latest.is_suspect() && !self.corruptions.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
             (LocalRecord::Unreadable, None) if suspect => return Err(Rejection::Unreadable),
             (latest, Some(base)) => {

@@ -60,16 +60,16 @@ impl Replica {
         caller: Caller,
         change: impl FnOnce(&mut Counter) -> bool,
     ) -> JobWait {
-        let sound = entry
+        let intact = entry
             .latest
             .version_set()
             .filter(|_| !entry.latest.is_suspect());
-        let mut counter = sound.and_then(VersionSet::counter).cloned();
+        let mut counter = intact.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
             self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
             return JobWait::No;
         };
-        if sound.and_then(VersionSet::counter) == Some(&counter) {
+        if intact.and_then(VersionSet::counter) == Some(&counter) {
             return JobWait::ForPendingWrites;
         }
         entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);

@@ -9,7 +9,7 @@ use quorate_ring::NodeUuid;
 
 use super::{
     Replica,
-    damage::Damages,
+    corruption::CorruptionTracker,
     hint_index::HintIndex,
     job::{WritePurpose, next_ticket},
 };
@@ -83,8 +83,8 @@ impl Replica {
         );
         self.clear_cache();
         self.hints = HintIndex::new(limits);
-        self.damages = Damages::new(limits.damages_max);
-        self.damaged.clear();
+        self.corruptions = CorruptionTracker::new(limits.corrupt_records_max);
+        self.corruption_reports.clear();
     }
 
     /// Number of writes sent to the store so far.

@@ -8,7 +8,7 @@ use quorate_wire::IndexInfo;
 use smallvec::SmallVec;
 
 use super::{
-    damage::DamageId,
+    corruption::CorruptionId,
     local_record::{LocalRecord, StoredRecord},
     location::Location,
     paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
@@ -257,7 +257,7 @@ pub(crate) enum Job {
     Propose(Box<Proposal>),
     /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
     /// the version set is the newest state among them.
-    Recover(DamageId, Round, VersionSet),
+    Recover(CorruptionId, Round, VersionSet),
 }
 
 /// A key's state from another node, to be merged into the local record.
@@ -271,7 +271,7 @@ pub(crate) struct Merge {
     pub(crate) bytes: Option<Bytes>,
     /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
     /// contains the state of every other replica, read after the damage was found.
-    pub(crate) repairs_corruption: Option<DamageId>,
+    pub(crate) repairs_corruption: Option<CorruptionId>,
     /// The sender's GC epoch when it read or created the state. Collecting tombstones raises
     /// this counter, and this replica refuses states with an older value.
     pub(crate) gc_epoch: GcEpoch,
@@ -365,7 +365,7 @@ pub(crate) struct ActiveKey {
     pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
     /// What damage may have left of the record on disk; empty if that is unknown. The next write relies on no
     /// piece that this lacks, and deletes those that only this lists.
-    pub(crate) damaged: Option<Bytes>,
+    pub(crate) corrupt_bytes: Option<Bytes>,
 }
 
 impl ActiveKey {
@@ -381,7 +381,7 @@ impl ActiveKey {
             latest: local.clone(),
             durable: local,
             writes: SmallVec::new(),
-            damaged: None,
+            corrupt_bytes: None,
         }
     }
 
@@ -397,7 +397,7 @@ impl ActiveKey {
             latest: LocalRecord::Absent,
             durable: LocalRecord::Absent,
             writes: SmallVec::new(),
-            damaged: None,
+            corrupt_bytes: None,
         }
     }
 
@@ -410,7 +410,7 @@ impl ActiveKey {
             .map(|write| &write.state)
             .chain([&self.durable]);
         let records = states.map(|local| local.bytes().map_or(&[][..], |bytes| bytes));
-        records.chain(self.damaged.as_deref())
+        records.chain(self.corrupt_bytes.as_deref())
     }
 
     /// Makes the next write store all pieces again, if the key is too busy to check them on disk. Returns
@@ -422,7 +422,7 @@ impl ActiveKey {
             .is_some_and(|record| pieces::is_chunked(record));
         let is_unverified = has_pieces && !self.writes.is_empty();
         if is_unverified {
-            self.damaged = Some(Bytes::new());
+            self.corrupt_bytes = Some(Bytes::new());
         }
         is_unverified
     }
@@ -542,7 +542,7 @@ impl Job {
 
 impl RecordChange {
     /// True if an unreadable record became readable.
-    pub(crate) fn repairs_damage(&self) -> bool {
+    pub(crate) fn repairs_corruption(&self) -> bool {
         matches!(self.old, LocalRecord::Unreadable) && !matches!(self.new, LocalRecord::Unreadable)
     }
 }

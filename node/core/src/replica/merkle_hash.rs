@@ -52,11 +52,11 @@ impl RecordHasher {
     pub(crate) fn hash_record(&mut self, key: &RecordKey, local: &LocalRecord) -> u64 {
         match local {
             LocalRecord::Absent => 0,
-            LocalRecord::Unreadable => self.hash_damaged_record(key),
+            LocalRecord::Unreadable => self.hash_corrupt_record(key),
             LocalRecord::Present(stored) => *stored.sum.get_or_init(|| {
                 let state = self.hash_version_set(key, &stored.record.version_set);
                 if stored.record.suspect {
-                    state.wrapping_add(self.hash_damaged_record(key))
+                    state.wrapping_add(self.hash_corrupt_record(key))
                 } else {
                     state
                 }
@@ -114,7 +114,7 @@ impl RecordHasher {
 
     /// Returns a hash for a damaged record. It differs on every node, so the record never compares
     /// as equal.
-    pub(crate) fn hash_damaged_record(&mut self, key: &RecordKey) -> u64 {
+    pub(crate) fn hash_corrupt_record(&mut self, key: &RecordKey) -> u64 {
         self.begin_record(key);
         self.finish_with_node_id()
     }

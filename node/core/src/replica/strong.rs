@@ -16,7 +16,7 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
-    damage::DamageId,
+    corruption::CorruptionId,
     local_record::{LocalRecord, encode_with_vote},
     job::{ActiveKey, Caller, JobResult, Merge, Rejection, JobWait},
     location::Location,
@@ -293,7 +293,7 @@ impl Replica {
         merge: Merge,
     ) -> JobWait {
         let Some(local) = self.acceptor_state(entry, location) else {
-            return overwrite_damaged_record(entry, location, merge.incoming);
+            return overwrite_corrupt_record(entry, location, merge.incoming);
         };
         let ours = local.version_set.ballot();
         let theirs = merge.incoming.ballot();
@@ -327,11 +327,11 @@ impl Replica {
         &self,
         entry: &mut ActiveKey,
         location: &Location,
-        damage: DamageId,
+        corruption: CorruptionId,
         round: Round,
         state: VersionSet,
     ) -> JobWait {
-        if self.damages.id(location) != Some(damage) || !entry.latest.is_suspect() {
+        if self.corruptions.id(location) != Some(corruption) || !entry.latest.is_suspect() {
             return JobWait::No;
         }
         let newest = match entry.latest.version_set() {
@@ -367,7 +367,7 @@ fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
 
 /// Stores a state from repair or transfer over a damaged record. The record stays suspect, so the
 /// replica does not vote on the key until the record is recovered from all other owners.
-fn overwrite_damaged_record(
+fn overwrite_corrupt_record(
     entry: &mut ActiveKey,
     location: &Location,
     incoming: VersionSet,

@@ -47,9 +47,9 @@ impl Replica {
             None if location.is_hint() => vec![Write::Delete { table, key }],
             Some(_) | None => pieces::record_writes(key, new, entry.possible_disk_records()),
         };
-        entry.damaged = None;
+        entry.corrupt_bytes = None;
         if matches!(entry.latest, LocalRecord::Absent) {
-            self.damages.on_recovered(location);
+            self.corruptions.on_recovered(location);
         }
         if !location.is_hint() {
             *self

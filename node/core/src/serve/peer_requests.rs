@@ -43,7 +43,7 @@ pub(crate) fn merge_from_peer(
             cx.submit_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
-            cx.out.event(Event::DamagedMessage { from });
+            cx.out.event(Event::CorruptMessage { from });
             let verdict = WriteAck::Failed("the record was corrupt on arrival".to_owned());
             cx.out
                 .send(from, TrafficClass::Data, Message::Replicated { id, verdict });

@@ -406,8 +406,8 @@ fn an_unreadable_record_is_no_absent_key() {
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    let damaged = fetch_reply(id, ReplicaState::Unreadable);
-    fixture.receive_from(from, damaged);
+    let corrupt = fetch_reply(id, ReplicaState::Unreadable);
+    fixture.receive_from(from, corrupt);
     assert!(fixture.reply(get).is_none());
     let next = take_fetches(&mut fixture);
     assert_eq!(next.len(), 1, "another replica is asked instead");

@@ -157,15 +157,15 @@ impl GcEpochs {
     /// would not know which incoming records predate a tombstone collection.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
-            BadMetadata::Damaged => RingDecodeError::Damaged,
+            BadMetadata::Corrupt => RingDecodeError::Corrupt,
             BadMetadata::NewerVersion(version) => RingDecodeError::UnsupportedFormat(version),
         })?;
         if body.len() != 8 * (1 + SLOTS) {
-            return Err(RingDecodeError::Damaged);
+            return Err(RingDecodeError::Corrupt);
         }
         let numbers = body.as_chunks::<8>().0.iter();
         let mut numbers = numbers.map(|bytes| u64::from_le_bytes(*bytes));
-        let left_ring_at = numbers.next().ok_or(RingDecodeError::Damaged)?;
+        let left_ring_at = numbers.next().ok_or(RingDecodeError::Corrupt)?;
         let durable: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
         Ok(Self {
             pending: durable.clone(),

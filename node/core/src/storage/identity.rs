@@ -82,7 +82,7 @@ pub enum IdentityError {
     },
     /// The stored identity is damaged.
     #[error("the identity record of this data directory is corrupt")]
-    Damaged,
+    Corrupt,
     /// A newer release wrote the stored identity, in this format version.
     #[error("this data directory has identity format {0}; this release supports {VERSION}")]
     NewerFormat(u16),
@@ -237,7 +237,7 @@ fn encode(identity: &Identity) -> Bytes {
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
-        BadMetadata::Damaged => IdentityError::Damaged,
+        BadMetadata::Corrupt => IdentityError::Corrupt,
         BadMetadata::NewerVersion(version) => IdentityError::NewerFormat(version),
     })?;
     let cluster = u128::from_le_bytes(take(&mut rest)?);
@@ -255,17 +255,17 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
-        incarnations: Incarnations::decode_from(&mut rest).ok_or(IdentityError::Damaged)?,
+        incarnations: Incarnations::decode_from(&mut rest).ok_or(IdentityError::Corrupt)?,
     };
     if rest.is_empty() && (1..=u64::MAX / 2).contains(&lease_end) {
         Ok(identity)
     } else {
-        Err(IdentityError::Damaged)
+        Err(IdentityError::Corrupt)
     }
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], IdentityError> {
-    let (head, tail) = bytes.split_first_chunk().ok_or(IdentityError::Damaged)?;
+    let (head, tail) = bytes.split_first_chunk().ok_or(IdentityError::Corrupt)?;
     *bytes = tail;
     Ok(*head)
 }
@@ -296,7 +296,7 @@ mod tests {
             });
             assert_eq!(
                 for_startup(Some(&bytes), 1, ME, false, OTHER),
-                Err(IdentityError::Damaged)
+                Err(IdentityError::Corrupt)
             );
         }
     }

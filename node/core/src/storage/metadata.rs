@@ -13,7 +13,7 @@ pub(crate) struct MetadataFormat {
 /// Why a stored metadata record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadMetadata {
-    Damaged,
+    Corrupt,
     /// A later release wrote the record, in this format version.
     NewerVersion(u16),
 }
@@ -38,7 +38,7 @@ impl MetadataFormat {
             Some((version, _)) if version > self.version => Err(BadMetadata::NewerVersion(version)),
             _ => match verify_checksum(bytes).and_then(split) {
                 Some((version, body)) if version == self.version => Ok(body),
-                Some(_) | None => Err(BadMetadata::Damaged),
+                Some(_) | None => Err(BadMetadata::Corrupt),
             },
         }
     }
@@ -68,13 +68,13 @@ mod tests {
         };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
         assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
-        assert_eq!(format(3).decode(&bytes), Err(BadMetadata::Damaged));
+        assert_eq!(format(3).decode(&bytes), Err(BadMetadata::Corrupt));
         assert_eq!(format(1).decode(&bytes), Err(BadMetadata::NewerVersion(2)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
             assert!(format(2).decode(&flipped).is_err());
-            assert_eq!(format(2).decode(&bytes[..at]), Err(BadMetadata::Damaged));
+            assert_eq!(format(2).decode(&bytes[..at]), Err(BadMetadata::Corrupt));
         }
     }
 }

@@ -112,7 +112,7 @@ impl StoredRing {
         Ok(Self {
             unreadable,
             directory_version: match get(META_VERSION_KEY)? {
-                Some(bytes) => parse_version(&bytes).ok_or(RingDecodeError::Damaged)?,
+                Some(bytes) => parse_version(&bytes).ok_or(RingDecodeError::Corrupt)?,
                 None => ClusterVersion::V1,
             },
             quarantine: quarantine.map(why),

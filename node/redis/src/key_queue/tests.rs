@@ -258,7 +258,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
         ..Version::default()
     };
     let both = [value(b"a"), value(b"b")];
-    let damaged = [value(b"\xc1Rh")];
+    let corrupt = [value(b"\xc1Rh")];
     let mut env = Env::new(1);
     env.time_ms = Some(1_000);
     let mut run = |command: &str, siblings: &[Version]| {
@@ -275,7 +275,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
         queue.advance(Some(Response::Got(found)), &mut env)
     };
     for command in ["get k", "set k c", "append k c"] {
-        for (siblings, start) in [(&both[..], "-SIBLINGS"), (&damaged, "-ERR")] {
+        for (siblings, start) in [(&both[..], "-SIBLINGS"), (&corrupt, "-ERR")] {
             let progress = run(command, siblings);
             let error = progress.done[0].1.clone().unwrap_err();
             assert!(
@@ -284,7 +284,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
             );
         }
     }
-    for siblings in [&both[..], &damaged] {
+    for siblings in [&both[..], &corrupt] {
         assert!(matches!(
             run("del k", siblings).request,
             Some(Request::Delete(_))

@@ -15,17 +15,17 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// Why a snapshot cannot be read, and where.
 #[derive(Debug, thiserror::Error)]
-#[error("{damage} (at byte {offset})")]
+#[error("{cause} (at byte {offset})")]
 pub struct SnapshotError {
     /// What is wrong.
-    pub damage: Damage,
+    pub cause: RdbError,
     /// The number of bytes that had been read.
     pub offset: u64,
 }
 
 /// What is wrong with a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub enum Damage {
+pub enum RdbError {
     /// The header is missing.
     #[error("it does not begin with REDIS or VALKEY and a version")]
     MissingHeader,
@@ -55,7 +55,7 @@ pub enum Damage {
     Io(io::Error),
 }
 
-impl From<io::Error> for Damage {
+impl From<io::Error> for RdbError {
     fn from(error: io::Error) -> Self {
         if error.kind() == ErrorKind::UnexpectedEof {
             Self::Truncated
@@ -85,26 +85,26 @@ impl<R: BufRead> RdbInput<R> {
         self.digest.clone().finalize()
     }
 
-    pub(super) const fn error(&self, damage: Damage) -> SnapshotError {
+    pub(super) const fn error(&self, cause: RdbError) -> SnapshotError {
         SnapshotError {
-            damage,
+            cause,
             offset: self.offset,
         }
     }
 
-    pub(super) fn is_at_end(&mut self) -> Result<bool, Damage> {
+    pub(super) fn is_at_end(&mut self) -> Result<bool, RdbError> {
         Ok(self.source.fill_buf()?.is_empty())
     }
 
     /// Passes the next `count` bytes to `each`, in pieces.
-    fn pieces(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), Damage> {
+    fn pieces(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), RdbError> {
         while count > 0 {
             let buffer = self.source.fill_buf()?;
             let length = buffer
                 .len()
                 .min(usize::try_from(count).unwrap_or(usize::MAX));
             if length == 0 {
-                return Err(Damage::Truncated);
+                return Err(RdbError::Truncated);
             }
             self.digest.update(&buffer[..length]);
             each(&buffer[..length]);
@@ -115,11 +115,11 @@ impl<R: BufRead> RdbInput<R> {
         Ok(())
     }
 
-    pub(super) fn skip(&mut self, count: u64) -> Result<(), Damage> {
+    pub(super) fn skip(&mut self, count: u64) -> Result<(), RdbError> {
         self.pieces(count, |_| {})
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut array = [0; N];
         let mut filled = 0;
         self.pieces(N as u64, |piece| {
@@ -129,38 +129,38 @@ impl<R: BufRead> RdbInput<R> {
         Ok(array)
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8, Damage> {
+    pub(super) fn byte(&mut self) -> Result<u8, RdbError> {
         self.array().map(|[byte]| byte)
     }
 
     /// Reads Unix milliseconds. `None` stands for a negative number.
-    pub(super) fn time_ms(&mut self) -> Result<Option<u64>, Damage> {
+    pub(super) fn time_ms(&mut self) -> Result<Option<u64>, RdbError> {
         Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
     }
 
     /// Reads a length or another number, which takes 1 to 9 bytes.
-    pub(super) fn number(&mut self) -> Result<u64, Damage> {
+    pub(super) fn number(&mut self) -> Result<u64, RdbError> {
         let first = self.byte()?;
         self.finish_number(first)
     }
 
-    fn finish_number(&mut self, first: u8) -> Result<u64, Damage> {
+    fn finish_number(&mut self, first: u8) -> Result<u64, RdbError> {
         Ok(match first {
             0..0x40 => first.into(),
             0x40..0x80 => u16::from_be_bytes([first & 0x3f, self.byte()?]).into(),
             0x80 => u32::from_be_bytes(self.array()?).into(),
             0x81 => u64::from_be_bytes(self.array()?),
-            _ => return Err(Damage::Invalid("a length")),
+            _ => return Err(RdbError::Invalid("a length")),
         })
     }
 
-    pub(super) fn skip_numbers(&mut self, count: usize) -> Result<(), Damage> {
+    pub(super) fn skip_numbers(&mut self, count: usize) -> Result<(), RdbError> {
         (0..count).try_for_each(|_| self.number().map(drop))
     }
 
     /// Reads a string, which may be stored as an integer or compressed. Returns `None` if the string is
     /// too long for any bucket.
-    pub(super) fn string(&mut self) -> Result<Option<Bytes>, Damage> {
+    pub(super) fn string(&mut self) -> Result<Option<Bytes>, RdbError> {
         let integer = match self.byte()? {
             0xc0 => i8::from_le_bytes(self.array()?).into(),
             0xc1 => i16::from_le_bytes(self.array()?).into(),
@@ -174,7 +174,7 @@ impl<R: BufRead> RdbInput<R> {
         Ok(Some(integer.to_string().into()))
     }
 
-    fn bytes(&mut self, length: u64) -> Result<Option<Vec<u8>>, Damage> {
+    fn bytes(&mut self, length: u64) -> Result<Option<Vec<u8>>, RdbError> {
         if length > STRING_BYTES_MAX {
             return self.skip(length).map(|()| None);
         }
@@ -183,10 +183,10 @@ impl<R: BufRead> RdbInput<R> {
         Ok(Some(bytes))
     }
 
-    fn compressed(&mut self) -> Result<Option<Bytes>, Damage> {
+    fn compressed(&mut self) -> Result<Option<Bytes>, RdbError> {
         let stored = self.number()?;
         let length = self.number()?;
-        let invalid = Damage::Invalid("a compressed string");
+        let invalid = RdbError::Invalid("a compressed string");
         // Otherwise a damaged length would pass for a value that is only too large.
         if length > stored.saturating_mul(LZF_RATIO_MAX) {
             return Err(invalid);

@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes};
 
-use super::input::Damage;
+use super::input::RdbError;
 
 /// The last byte of a ziplist or listpack.
 const END: u8 = 0xff;
@@ -19,8 +19,8 @@ pub(super) enum Packing {
 }
 
 impl Packing {
-    const fn damage(self) -> Damage {
-        Damage::Invalid(match self {
+    const fn invalid(self) -> RdbError {
+        RdbError::Invalid(match self {
             Self::Ziplist => "a ziplist",
             Self::Listpack => "a listpack",
             Self::Intset => "an intset",
@@ -31,9 +31,9 @@ impl Packing {
     pub(super) fn unpack<const N: usize>(
         self,
         mut packed: Bytes,
-        mut each: impl FnMut([Bytes; N]) -> Result<(), Damage>,
-    ) -> Result<(), Damage> {
-        let (count, width) = self.header(&mut packed).ok_or_else(|| self.damage())?;
+        mut each: impl FnMut([Bytes; N]) -> Result<(), RdbError>,
+    ) -> Result<(), RdbError> {
+        let (count, width) = self.header(&mut packed).ok_or_else(|| self.invalid())?;
         let mut found = 0;
         while !packed.is_empty() {
             let mut group = [const { Bytes::new() }; N];
@@ -43,13 +43,13 @@ impl Packing {
                     Self::Listpack => listpack_element(&mut packed),
                     Self::Intset => integer(&mut packed, width),
                 };
-                *element = next.ok_or_else(|| self.damage())?;
+                *element = next.ok_or_else(|| self.invalid())?;
             }
             found += N;
             each(group)?;
         }
         if count.is_some_and(|count| count != found) {
-            return Err(self.damage());
+            return Err(self.invalid());
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{Damage, RdbInput, SnapshotError},
+    input::{RdbError, RdbInput, SnapshotError},
     values::{Dialect, Element, ValueReader, skip_module},
 };
 
@@ -81,11 +81,11 @@ impl<R: BufRead> SnapshotReader<R> {
         let mut input = RdbInput::new(source);
         let dialect = input.array().and_then(|bytes| match header(bytes) {
             Some((dialect, VERSION_MIN..)) => Ok(dialect),
-            Some((_, version)) => Err(Damage::OldVersion(version)),
-            None => Err(Damage::MissingHeader),
+            Some((_, version)) => Err(RdbError::OldVersion(version)),
+            None => Err(RdbError::MissingHeader),
         });
         Ok(Self {
-            dialect: dialect.map_err(|damage| input.error(damage))?,
+            dialect: dialect.map_err(|cause| input.error(cause))?,
             input,
             database: 0,
             unread_type: None,
@@ -98,7 +98,7 @@ impl<R: BufRead> SnapshotReader<R> {
     /// `None` means that the snapshot has ended as it should; do not call again then, nor after an error.
     pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, SnapshotError> {
         self.elements(&mut drop)?;
-        self.entry().map_err(|damage| self.input.error(damage))
+        self.entry().map_err(|cause| self.input.error(cause))
     }
 
     /// Whether the snapshot has ended with a checksum that matches. A server may be set to write none.
@@ -118,10 +118,10 @@ impl<R: BufRead> SnapshotReader<R> {
         };
         let input = &mut self.input;
         let read = ValueReader { input, on_element: each }.read(kind, self.dialect);
-        read.map_err(|damage| self.input.error(damage))
+        read.map_err(|cause| self.input.error(cause))
     }
 
-    fn entry(&mut self) -> Result<Option<SnapshotEntry>, Damage> {
+    fn entry(&mut self) -> Result<Option<SnapshotEntry>, RdbError> {
         let input = &mut self.input;
         let mut expires_at_ms = None;
         let entry = loop {
@@ -130,7 +130,7 @@ impl<R: BufRead> SnapshotReader<R> {
                 OPCODE_SELECT_DB => {
                     let number = input.number()?.try_into();
                     self.database =
-                        number.map_err(|_| Damage::Invalid("the number of a database"))?;
+                        number.map_err(|_| RdbError::Invalid("the number of a database"))?;
                 }
                 OPCODE_EXPIRY_MS => expires_at_ms = Some(input.time_ms()?.unwrap_or(0)),
                 OPCODE_IDLE => input.skip_numbers(1)?,
@@ -144,7 +144,7 @@ impl<R: BufRead> SnapshotReader<R> {
                     let name = input.string()?.unwrap_or_default();
                     let value = input.string()?.unwrap_or_default();
                     if name == "aof-base" && value != "0" {
-                        return Err(Damage::AppendOnlyBase);
+                        return Err(RdbError::AppendOnlyBase);
                     }
                     self.is_cluster_shard |= name == "slot-info";
                 }
@@ -161,18 +161,18 @@ impl<R: BufRead> SnapshotReader<R> {
                         expires_at_ms,
                     });
                 }
-                kind => return Err(Damage::UnknownType(kind)),
+                kind => return Err(RdbError::UnknownType(kind)),
             }
         };
         Ok(Some(entry))
     }
 
-    fn read_trailer(&mut self) -> Result<(), Damage> {
+    fn read_trailer(&mut self) -> Result<(), RdbError> {
         let computed = self.input.checksum();
         match u64::from_le_bytes(self.input.array()?) {
             0 => {}
             stored if stored == computed => self.is_verified = true,
-            _ => return Err(Damage::Checksum),
+            _ => return Err(RdbError::Checksum),
         }
         if self.input.is_at_end()? {
             return Ok(());
@@ -184,7 +184,7 @@ impl<R: BufRead> SnapshotReader<R> {
         {
             return Ok(());
         }
-        Err(Damage::TrailingData)
+        Err(RdbError::TrailingData)
     }
 }
 

@@ -71,9 +71,9 @@ fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, Snapshot
 }
 
 /// Reads a snapshot without asking for values. Returns whether it has a checksum.
-fn check(snapshot: &[u8]) -> Result<bool, Damage> {
-    let mut reader = SnapshotReader::new(snapshot).map_err(|error| error.damage)?;
-    while reader.next_entry().map_err(|error| error.damage)?.is_some() {}
+fn check(snapshot: &[u8]) -> Result<bool, RdbError> {
+    let mut reader = SnapshotReader::new(snapshot).map_err(|error| error.cause)?;
+    while reader.next_entry().map_err(|error| error.cause)?.is_some() {}
     Ok(reader.is_verified())
 }
 
@@ -298,7 +298,7 @@ fn every_truncation_and_every_changed_byte_is_noticed() {
     for snapshot in [REDIS_6, REDIS_8] {
         for at in 0..snapshot.len() {
             assert!(
-                matches!(check(&snapshot[..at]), Err(Damage::Truncated)),
+                matches!(check(&snapshot[..at]), Err(RdbError::Truncated)),
                 "{at}"
             );
             let mut changed = snapshot.to_vec();
@@ -346,8 +346,8 @@ fn damage_is_named() {
             "listpack",
         ),
     ] {
-        let damage = check(&snapshot).unwrap_err().to_string();
-        assert!(damage.contains(why), "{why}: {damage}");
+        let error = check(&snapshot).unwrap_err().to_string();
+        assert!(error.contains(why), "{why}: {error}");
     }
 }
 
@@ -399,7 +399,7 @@ proptest! {
 #[test]
 fn a_snapshot_that_has_only_a_part_of_the_data_is_recognised() {
     let base = snapshot_of(&[b"\xfa\x08aof-base\xc0\x01"]);
-    assert!(matches!(check(&base), Err(Damage::AppendOnlyBase)));
+    assert!(matches!(check(&base), Err(RdbError::AppendOnlyBase)));
     for (entry, is_cluster_shard) in [
         (&b"\xfa\x08aof-base\xc0\x00"[..], false),
         (b"\xf4\x07\x01\x00", true),

@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{Damage, RdbInput},
+    input::{RdbError, RdbInput},
     packed::Packing,
 };
 
@@ -64,7 +64,7 @@ pub(super) struct ValueReader<'a, R> {
 
 impl<R: BufRead> ValueReader<'_, R> {
     /// Reads a value whose entry began with the byte `kind`.
-    pub(super) fn read(&mut self, kind: u8, dialect: Dialect) -> Result<(), Damage> {
+    pub(super) fn read(&mut self, kind: u8, dialect: Dialect) -> Result<(), RdbError> {
         use Packing::{Intset, Listpack, Ziplist};
         let member = |[member]: [Bytes; 1]| Ok(Element::Member(member));
         let list_item = |[element]: [Bytes; 1]| Ok(Element::ListItem(element));
@@ -89,7 +89,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             (18, _) => self.repeat(|this| match this.input.number()? {
                 1 => this.read_single(Element::ListItem),
                 2 => this.read_packed(Listpack, list_item),
-                _ => Err(Damage::Invalid("a part of a list")),
+                _ => Err(RdbError::Invalid("a part of a list")),
             }),
             (15, _) => self.skip_stream(1),
             (19, _) => self.skip_stream(2),
@@ -98,13 +98,13 @@ impl<R: BufRead> ValueReader<'_, R> {
             (27, Dialect::Redis) => self.skip_stream(5),
             (28, Dialect::Redis) => self.skip_array(),
             (7, _) => skip_module(self.input).map(|_| (self.on_element)(Element::Module)),
-            _ => Err(Damage::UnknownType(kind)),
+            _ => Err(RdbError::UnknownType(kind)),
         }
     }
 
     /// Reads a count, and then as many parts. Each part takes a byte or more, so a false count ends with the
     /// input.
-    fn repeat(&mut self, part: impl Fn(&mut Self) -> Result<(), Damage>) -> Result<(), Damage> {
+    fn repeat(&mut self, part: impl Fn(&mut Self) -> Result<(), RdbError>) -> Result<(), RdbError> {
         (0..self.input.number()?).try_for_each(|_| part(self))
     }
 
@@ -112,7 +112,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         (self.on_element)(element.unwrap_or(Element::TooLarge));
     }
 
-    fn read_single(&mut self, element: fn(Bytes) -> Element) -> Result<(), Damage> {
+    fn read_single(&mut self, element: fn(Bytes) -> Element) -> Result<(), RdbError> {
         let string = self.input.string()?;
         self.emit(string.map(element));
         Ok(())
@@ -121,8 +121,8 @@ impl<R: BufRead> ValueReader<'_, R> {
     fn read_packed<const N: usize>(
         &mut self,
         packing: Packing,
-        element: impl Fn([Bytes; N]) -> Result<Element, Damage>,
-    ) -> Result<(), Damage> {
+        element: impl Fn([Bytes; N]) -> Result<Element, RdbError>,
+    ) -> Result<(), RdbError> {
         let Some(packed) = self.input.string()? else {
             self.emit(None);
             return Ok(());
@@ -130,7 +130,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         packing.unpack(packed, |group| element(group).map(&mut *self.on_element))
     }
 
-    fn scored_member(&mut self) -> Result<(), Damage> {
+    fn scored_member(&mut self) -> Result<(), RdbError> {
         let member = self.input.string()?;
         let score = f64::from_le_bytes(self.input.array()?);
         self.emit(member.map(|member| zset_member(member, score)).transpose()?);
@@ -140,15 +140,15 @@ impl<R: BufRead> ValueReader<'_, R> {
     /// Reads a field and its value. `expiry` then gives the field's expiry.
     fn field(
         &mut self,
-        expiry: impl Fn(&mut RdbInput<R>) -> Result<Option<u64>, Damage>,
-    ) -> Result<(), Damage> {
+        expiry: impl Fn(&mut RdbInput<R>) -> Result<Option<u64>, RdbError>,
+    ) -> Result<(), RdbError> {
         let pair = self.input.string()?.zip(self.input.string()?);
         let expires_at_ms = expiry(self.input)?;
         self.emit(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
         Ok(())
     }
 
-    fn expiring_fields(&mut self) -> Result<(), Damage> {
+    fn expiring_fields(&mut self) -> Result<(), RdbError> {
         let earliest = self.input.time_ms()?.unwrap_or(0);
         self.repeat(|this| {
             // Zero means no expiry, and one means the earliest.
@@ -157,7 +157,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         })
     }
 
-    fn packed_expiring_fields(&mut self) -> Result<(), Damage> {
+    fn packed_expiring_fields(&mut self) -> Result<(), RdbError> {
         self.input.time_ms()?;
         self.read_packed(Packing::Listpack, |[name, value, expiry]| {
             let expires_at_ms = Some(parse(&expiry)?).filter(|at| *at > 0);
@@ -166,7 +166,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     /// Skips a stream. Each `revision` of the encoding has added to the one before.
-    fn skip_stream(&mut self, revision: u8) -> Result<(), Damage> {
+    fn skip_stream(&mut self, revision: u8) -> Result<(), RdbError> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
         self.repeat(|this| {
             this.input
@@ -189,7 +189,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         Ok(())
     }
 
-    fn skip_consumer_group(&mut self, revision: u8) -> Result<(), Damage> {
+    fn skip_consumer_group(&mut self, revision: u8) -> Result<(), RdbError> {
         let ids = |this: &mut Self| this.repeat(|this| this.input.skip(STREAM_ID_BYTES));
         // The name and the position.
         self.input.string()?;
@@ -210,7 +210,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     /// Skips an array: a count, perhaps a cursor, and elements with an index and a type.
-    fn skip_array(&mut self) -> Result<(), Damage> {
+    fn skip_array(&mut self) -> Result<(), RdbError> {
         let count = self.input.number()?;
         if self.input.number()? != 0 {
             self.input.number()?;
@@ -220,7 +220,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             match self.input.number()? {
                 0 | 3 => drop(self.input.string()?),
                 1 | 2 => self.input.skip(8)?,
-                _ => return Err(Damage::Invalid("an array")),
+                _ => return Err(RdbError::Invalid("an array")),
             }
         }
         (self.on_element)(Element::Array);
@@ -230,7 +230,7 @@ impl<R: BufRead> ValueReader<'_, R> {
 
 /// Skips the data of a module, in which each number and string follows its type. Returns the name that the
 /// module has given to its data.
-pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, Damage> {
+pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, RdbError> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // Nine letters of six bits, and a version of ten bits.
     let id = input.number()?;
@@ -242,19 +242,19 @@ pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, D
             3 => input.skip(4)?,
             4 => input.skip(8)?,
             5 => drop(input.string()?),
-            _ => return Err(Damage::Invalid("the data of a module")),
+            _ => return Err(RdbError::Invalid("the data of a module")),
         }
     }
 }
 
-fn zset_member(member: Bytes, score: f64) -> Result<Element, Damage> {
+fn zset_member(member: Bytes, score: f64) -> Result<Element, RdbError> {
     if score.is_nan() {
-        return Err(Damage::Invalid("a score"));
+        return Err(RdbError::Invalid("a score"));
     }
     Ok(Element::ZsetMember(member, score))
 }
 
-fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T, Damage> {
+fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T, RdbError> {
     let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    number.ok_or(Damage::Invalid("a score or an expiry"))
+    number.ok_or(RdbError::Invalid("a score or an expiry"))
 }

@@ -12,7 +12,7 @@ use crate::{config::files::write_durably, view::text::format_size};
 
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
 const RECORD_COUNT_FILE: &str = "engine.corrupt-records";
-const DAMAGED_PREFIX: &str = "engine.damaged-";
+const CORRUPT_FILE_PREFIX: &str = "engine.damaged-";
 const SET_ASIDE_STORE_PREFIX: &str = "engine.refused-";
 const LISTED_NAMES_MAX: usize = 4;
 
@@ -36,7 +36,7 @@ impl CorruptionEvidence {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name == RECORD_COUNT_FILE {
                 evidence.findings += u64::from(read_record_count(dir).max(1));
-            } else if name.starts_with(DAMAGED_PREFIX) || name.starts_with(SET_ASIDE_STORE_PREFIX) {
+            } else if name.starts_with(CORRUPT_FILE_PREFIX) || name.starts_with(SET_ASIDE_STORE_PREFIX) {
                 evidence.findings += 1;
             } else {
                 continue;

@@ -36,8 +36,8 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
                 "different values have the same version id (dot); not merged"
             );
         }
-        Event::DamagedMessage { from } => {
-            metrics.damaged.inc();
+        Event::CorruptMessage { from } => {
+            metrics.corrupt_messages.inc();
             tracing::warn!(from = name(*from), "received a corrupt record");
         }
         Event::ReadRepair { replica, blocking } => {
@@ -184,11 +184,11 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::Scrubbed {
             records,
             bytes,
-            damaged,
+            corrupt,
         } => {
             metrics.background.count_scrub_pass(*records, *bytes);
-            if *damaged > 0 {
-                tracing::warn!(records, bytes, damaged, "the scrub found corrupt data");
+            if *corrupt > 0 {
+                tracing::warn!(records, bytes, corrupt, "the scrub found corrupt data");
             } else {
                 tracing::debug!(records, bytes, "scrubbed");
             }

@@ -132,7 +132,7 @@ pub(crate) struct Metrics {
     pub(crate) corruption_findings: Gauge,
     pub(crate) identity_fenced: Counter,
     pub(crate) minted: Counter,
-    pub(crate) damaged: Counter,
+    pub(crate) corrupt_messages: Counter,
     pub(crate) clocks_corrected: Counter,
     pub(crate) stamps_ahead: Counter,
     pub(crate) undecodable_messages: Counter,
@@ -254,7 +254,7 @@ impl Metrics {
                 "Times that this data directory was found restored, rolled back or copied",
             ),
             minted: counter("dots_minted", "Versions created by this node"),
-            damaged: counter(
+            corrupt_messages: counter(
                 "peer_messages_damaged",
                 "Corrupt records received from peers",
             ),

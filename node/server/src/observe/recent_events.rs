@@ -137,7 +137,7 @@ fn to_json(event: &Event, names: &NameResolver<'_>) -> Option<Value> {
             json["node"] = json!(name(*from));
             json
         }
-        Event::DamagedMessage { from } => {
+        Event::CorruptMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }
         Event::ManyItems { key } => names.key_event_json("many_items", key),
@@ -180,9 +180,9 @@ fn to_json(event: &Event, names: &NameResolver<'_>) -> Option<Value> {
             json!({ "kind": "tree_corrected", "leaves": leaves })
         }
         Event::Scrubbed {
-            records, damaged, ..
-        } if *damaged > 0 => {
-            json!({ "kind": "scrubbed", "records": records, "damaged": damaged })
+            records, corrupt, ..
+        } if *corrupt > 0 => {
+            json!({ "kind": "scrubbed", "records": records, "damaged": corrupt })
         }
         Event::ClocksCorrected { ahead_ms } => {
             json!({ "kind": "clocks_corrected", "ahead_ms": ahead_ms })

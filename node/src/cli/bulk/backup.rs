@@ -39,7 +39,7 @@ use self::{
     encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
     manifest::{BucketBackup, Manifest, ResumePoint, BaseBackupRef},
-    read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
+    read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
     totals::BackupTotals,
     write::BucketWriter,
 };
@@ -556,15 +556,15 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     let mut totals = BackupTotals::default();
     for part in &chain.newest().buckets {
         let bucket = &part.settings.name;
-        let damage = RefCell::new(BackupDamage::default());
-        for ((_, key), found) in chain.records(bucket, &damage) {
+        let corruption = RefCell::new(BackupCorruption::default());
+        for ((_, key), found) in chain.records(bucket, &corruption) {
             match found {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => {}
                 StoredRecord::Intact(record) => totals.count(&record),
-                StoredRecord::Damaged => totals.count_damaged(bucket, key),
+                StoredRecord::Corrupt => totals.count_corrupt(bucket, key),
             }
         }
-        totals.add_corruption(damage.into_inner());
+        totals.add_corruption(corruption.into_inner());
         totals.add_unreadable(part, |_| true);
     }
     let exit = totals.exit_code();

@@ -92,7 +92,7 @@ impl ExportArgs {
         )?;
         out.begin_items();
         while let Some(page) = pages.next().await? {
-            if let Some((_, failure)) = page.damaged.into_iter().next() {
+            if let Some((_, failure)) = page.corrupt.into_iter().next() {
                 return Err(failure);
             }
             for record in &page.records {

@@ -392,8 +392,8 @@ impl SalvageArgs {
         row: &QuarantineRow,
         counts: &mut SalvageResult,
     ) -> Result<bool, Failure> {
-        if row.damaged || row.bucket.is_none() {
-            let why = if row.damaged {
+        if row.corrupt || row.bucket.is_none() {
+            let why = if row.corrupt {
                 "the record cannot be read"
             } else {
                 "its bucket was dropped"
@@ -539,7 +539,7 @@ fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
-    json["damaged"] = json!(row.damaged);
+    json["damaged"] = json!(row.corrupt);
     if let Some(owner) = &row.hint_for {
         json["hint_for"] = json!(owner);
     }
@@ -561,7 +561,7 @@ fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
     if let Some(owner) = &row.hint_for {
         head.extend([", a hint for ", owner]);
     }
-    if row.damaged {
+    if row.corrupt {
         head.push_str("   cannot be read");
     }
     let mut lines = vec![head];

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::support::{BlockKind, LsmLevel, find_bytes};
 use crate::{
     ScanBounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
-    memory::Rot,
+    memory::ValueCorruption,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,11 +163,11 @@ impl FaultyStore {
         self.stop();
         if let Self::Simulated(engine, corrupt) = self {
             if block != BlockKind::Filter {
-                assert!(engine.rot_key(
+                assert!(engine.corrupt_key(
                     &mut Pcg64Mcg::new(1),
                     Table::Objects,
                     key,
-                    Rot::Unreadable
+                    ValueCorruption::Unreadable
                 ));
                 *corrupt = Some(key.clone());
             }

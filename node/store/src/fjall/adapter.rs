@@ -16,7 +16,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
 
 use super::{
-    database::{self, is_damage},
+    database::{self, is_corruption},
     deletion_markers, reindex,
 };
 use crate::{
@@ -214,7 +214,7 @@ impl FjallAdapter {
             self.check_background_error()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL),
-                Err(error) if is_damage(&error) => return Err(self.queue.request_repair(&[], &error)),
+                Err(error) if is_corruption(&error) => return Err(self.queue.request_repair(&[], &error)),
                 Err(error) => return Err(self.queue.fail("a compaction", &error)),
             }
         }
@@ -379,7 +379,7 @@ impl EngineView for ReadGuard<'_> {
 
 impl From<fjall::Error> for ReadError {
     fn from(error: fjall::Error) -> Self {
-        if is_damage(&error) {
+        if is_corruption(&error) {
             Self::Corrupt(error.to_string())
         } else {
             Self::Io(error.to_string())

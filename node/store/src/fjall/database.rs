@@ -89,7 +89,7 @@ pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
 
 /// Whether the error means that files are damaged. A lack of file descriptors, permissions or disk
 /// space is no reason to give up a data directory.
-pub(super) fn is_damage(error: &fjall::Error) -> bool {
+pub(super) fn is_corruption(error: &fjall::Error) -> bool {
     if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
         return is_invalid_file(error);
     }

@@ -60,8 +60,8 @@ pub(super) fn scan_horizon(
             }
         };
         // A damaged block ends the count. The scan itself stops there too, and reports it.
-        let mut sound = std::iter::from_fn(next).map_while(Result::ok);
-        if let Some(entry) = sound.nth(entries.saturating_sub(1)) {
+        let mut intact = std::iter::from_fn(next).map_while(Result::ok);
+        if let Some(entry) = intact.nth(entries.saturating_sub(1)) {
             horizon = Some(entry.key.user_key);
         }
     }

@@ -92,7 +92,7 @@ fn sstable_dir_bytes(table: &Path) -> u64 {
 }
 
 /// Corrupts the file: inverts one byte where the pattern `at` first occurs.
-fn damage(file: &Path, at: &[u8]) {
+fn corrupt(file: &Path, at: &[u8]) {
     let bytes = fs::read(file).unwrap();
     let at = bytes.windows(at.len()).position(|some| some == at).unwrap();
     let file = OpenOptions::new().write(true).open(file).unwrap();
@@ -279,7 +279,7 @@ fn closing_a_gap_does_not_hide_a_second_loss_of_the_same_range() {
     let (dir, mut engine, _) = populated_engine(options());
     let [first, _] = [1, 2].map(|version| {
         let table = write_sstable(&mut engine, &versioned_puts(KEYS..KEYS + 100, version));
-        damage(&table, &value(650, version)[..32]);
+        corrupt(&table, &value(650, version)[..32]);
         assert!(get(&engine, 650).is_err());
         let saved_as = dir.path().join(format!("engine.damaged-{version}"));
         wait_until("the file is replaced", || saved_as.exists());
@@ -325,7 +325,7 @@ fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
 #[test]
 fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
     let (dir, mut engine, table) = populated_engine(options());
-    damage(&table, &value(300, 1)[..32]);
+    corrupt(&table, &value(300, 1)[..32]);
     // No read touches the damaged block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
         engine
@@ -380,7 +380,7 @@ fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage
     engine.reader.queue().update(|state| state.stop = true);
     let writes: Vec<_> = (0..30).map(|token| put_in_bucket(1 + token % 3, token)).collect();
     let table = write_sstable(&mut engine, &writes);
-    damage(&table, &value(16, 2)[..32]);
+    corrupt(&table, &value(16, 2)[..32]);
     for (only, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
         let bounds = ScanBounds {
             only_bucket: Some(BucketId(only)),

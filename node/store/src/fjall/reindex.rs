@@ -12,7 +12,7 @@ use lsm_tree::{
 };
 
 use super::{
-    database::{self, is_damage},
+    database::{self, is_corruption},
     sstable_rewrite::{RewrittenTable, TableFormat},
 };
 use crate::{directory::DataDirectory, disk::block_loss, options::DiskOptions};
@@ -25,7 +25,7 @@ pub(super) fn open(
 ) -> Option<fjall::Result<(Database, Keyspace)>> {
     let engine = directory.engine_path();
     let error = match database::open(&engine, options, workers)? {
-        Err(error) if is_damage(&error) => error,
+        Err(error) if is_corruption(&error) => error,
         opened => return Some(opened),
     };
     let entries = |dir| {
@@ -42,7 +42,7 @@ pub(super) fn open(
         match reindex(directory, &table).map_err(fjall::Error::Storage) {
             Ok(()) => has_repaired = true,
             // A crash leaves unfinished SSTables, which the database does not need.
-            Err(error) if is_damage(&error) => {}
+            Err(error) if is_corruption(&error) => {}
             Err(error) => return Some(Err(error)),
         }
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Damages the middle of a file. Thirty bytes are more than the framing between two blocks, so the
 /// damage always hits data.
-fn damage(file: &Path) {
+fn corrupt_file(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle..middle + 30]
@@ -225,23 +225,23 @@ fn damage_is_named_and_the_rest_is_restored() {
     let file = |name: &str| dev.dir.path().join("b").join(name);
     let copy = ["restore", "b", "--bucket", "default", "--as"];
 
-    damage(&file("default.1.jsonl.gz"));
+    corrupt_file(&file("default.1.jsonl.gz"));
     let verified = dev.run(&["backup", "verify", "b"]);
-    let damaged = verified.json["damaged"].as_array().unwrap().len();
+    let corrupt = verified.json["damaged"].as_array().unwrap().len();
     assert_eq!(verified.exit, 1);
-    assert!((1..500).contains(&damaged), "{damaged}");
-    assert_eq!(verified.json["keys"], 1_000 - damaged);
+    assert!((1..500).contains(&corrupt), "{corrupt}");
+    assert_eq!(verified.json["keys"], 1_000 - corrupt);
     let restored = dev.run(&[&copy[..], &["most"]].concat());
     assert_eq!(
         (restored.exit, &restored.json["damaged"]),
         (1, &verified.json["damaged"])
     );
     let most = export(&dev, "most");
-    assert_eq!(most.len(), 1_000 - damaged);
+    assert_eq!(most.len(), 1_000 - corrupt);
     assert!(most.iter().all(|line| expected.binary_search(line).is_ok()));
 
     // If the list of keys is damaged too, `verify` still reports how many keys are lost.
-    damage(&file("default.1.keys.gz"));
+    corrupt_file(&file("default.1.keys.gz"));
     let verified = dev.run(&["backup", "verify", "b"]);
     assert_eq!(verified.exit, 1);
     let unnamed = verified.json["damaged_unnamed"].as_u64().unwrap();

@@ -47,7 +47,7 @@ fn sstable_bytes(dev: &DevCluster, number: u16) -> u64 {
 }
 
 /// Damages a block of a node's largest table while the node is stopped.
-fn damage(dev: &DevCluster, number: u16) {
+fn corrupt_block(dev: &DevCluster, number: u16) {
     dev.node("stop", number);
     let (bytes, path) = sstables(dev, number).pop().unwrap();
     let file = OpenOptions::new().write(true).open(path).unwrap();
@@ -55,7 +55,7 @@ fn damage(dev: &DevCluster, number: u16) {
     dev.node("start", number);
 }
 
-fn wait_until_whole(dev: &DevCluster) {
+fn wait_until_intact(dev: &DevCluster) {
     wait_until("all copies are whole", || {
         dev.run(&["scrub", "--wait"]).result()?;
         let verified = dev.run(&["verify"]).result()?;
@@ -103,7 +103,7 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
     dev.node("stop", 3);
     // n1 and n2 lose the same records, so only n3 still has them.
     for number in 1..=2 {
-        damage(&dev, number);
+        corrupt_block(&dev, number);
     }
     dev.ok(&["scrub"]);
     wait_until("both tell of the loss", || {
@@ -158,7 +158,7 @@ fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &st
     let dev = DevCluster::with_engine(1, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
-    damage(&dev, 1);
+    corrupt_block(&dev, 1);
     wait_until("the status names the remedy", || {
         dev.run(&["scrub"]);
         stdout_of(&dev, "cluster status").contains("accept-loss n1")
@@ -192,7 +192,7 @@ fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
     wait_until("n1 logs the loss", || {
         dev.log(1).contains("has lost acknowledged writes")
     });
-    wait_until_whole(&dev);
+    wait_until_intact(&dev);
     assert!(export(&dev, "default") == before, "the data has changed");
 }
 

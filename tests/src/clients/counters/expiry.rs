@@ -57,7 +57,7 @@ impl World {
                 Some(catalogue.find(COUNTER_BUCKET).ok()?.info.ttl_ms)
             });
         let has_its_records = self.tampered_dirs.is_empty()
-            && !self.strong.harmed.contains(&node)
+            && !self.strong.corrupt_nodes.contains(&node)
             && self.options.ring_interval.is_none()
             && self.options.node_loss.is_none();
         let applied = AppliedIncrement {

@@ -240,7 +240,7 @@ impl World {
             let stores = |owner: &&usize| {
                 let counts = !route.is_read || !self.health.was_unregistered(**owner, began);
                 counts
-                    && !self.damages[**owner].affects_token(id, token.get(), since)
+                    && !self.corruptions[**owner].affects_token(id, token.get(), since)
                     && healthy.contains(owner)
                     && self.is_healthy(**owner, HealthLevel::HasSpace, since)
             };

@@ -5,7 +5,7 @@ use quorate_wire::{ErrorCode, Response};
 use super::{TIMEOUT_MIN, HealthLevel, SETTLE_TIME};
 use crate::{
     clients::workload::Call,
-    oracle::{Violation, damage::Damage, excuse_if, feed::PROGRESS_GUARANTEE},
+    oracle::{Violation, corruption::CorruptionLog, excuse_if, feed::PROGRESS_GUARANTEE},
     process::OpenRequest,
     world::World,
 };
@@ -24,14 +24,14 @@ impl World {
         let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         let since = began.saturating_sub(SETTLE_TIME);
         let nodes: Vec<usize> = (0..self.processes.len()).collect();
-        let is_damaged =
-            |it: &Damage| it.affects_directory(since) || it.affects_record(since, |_| true);
+        let is_corrupt =
+            |it: &CorruptionLog| it.affects_directory(since) || it.affects_record(since, |_| true);
         let is_fault_free = !self.has_unreliable_link(&nodes, since)
             && self.options.has_default_limits()
             && self.rings.is_stable()
             && self.health.changed_at.max(self.health.ring_changed_at) < since
             && self.health.overloaded_at.iter().all(|at| *at < Some(began))
-            && !self.damages.iter().any(is_damaged);
+            && !self.corruptions.iter().any(is_corrupt);
         let has_long_timeout = waiting.attempt.timeout >= TIMEOUT_MIN
             && !self.health.cancelled.contains(&waiting.attempt.serial);
         if error.code != ErrorCode::Unavailable {

@@ -194,7 +194,7 @@ impl World {
             let healthy_since = self.health.nodes[other].since(HealthLevel::HasSpace);
             let is_connected = |known: &usize| self.are_connected(*known, other, since);
             if healthy_since.is_some_and(|at| at <= since)
-                && !self.damages[other].affects_token(self.layout.strong_bucket, token.get(), since)
+                && !self.corruptions[other].affects_token(self.layout.strong_bucket, token.get(), since)
                 && !self.cannot_register(other, since)
                 && healthy.iter().all(is_connected)
             {

@@ -141,7 +141,7 @@ impl BucketDeleter {
         {
             forest.forget_bucket(deletion.bucket);
             cx.replica
-                .forget_unowned_damage(|key| key.bucket != deletion.bucket);
+                .forget_unowned_corruption(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
                 cx.out.event(Event::DroppedBucketsPurged {
                     records: deletion.deleted,

@@ -52,7 +52,7 @@ impl RecordMerger {
                     cx.submit_for(Caller::AntiEntropy(task), &key, job);
                 } else {
                     self.failed += 1;
-                    cx.out.event(Event::DamagedMessage { from });
+                    cx.out.event(Event::CorruptMessage { from });
                 }
             }
         });

@@ -210,7 +210,7 @@ impl PendingResponse {
             hasher,
             &cx.cluster.catalogue,
         ) else {
-            for record_key in std::mem::take(&mut scan.damaged) {
+            for record_key in std::mem::take(&mut scan.corrupt_keys) {
                 cx.submit_for(Caller::Nobody, &record_key, Job::Read);
             }
             return Some(true);

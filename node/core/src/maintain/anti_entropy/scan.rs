@@ -62,8 +62,8 @@ impl AntiEntropy {
             .map(|(key, value)| key.len() + value.len());
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
-        self.scrub.record_page(records, bytes, progress.damaged);
-        self.scrub.reread_damaged(cx, recovering);
+        self.scrub.record_page(records, bytes, progress.corrupt_keys);
+        self.scrub.reread_corrupt(cx, recovering);
         for (key, local_state) in &progress.records {
             expiry.audit_record(cx, key, local_state);
         }

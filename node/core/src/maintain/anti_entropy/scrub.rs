@@ -52,7 +52,8 @@ struct ScrubPass {
     request_seq: u64,
     records: u64,
     bytes: u64,
-    damaged: u64,
+    #[serde(rename = "damaged")]
+    corrupt: u64,
     /// The token and the bucket of the last record, and how many records in a row had them.
     #[serde(skip)]
     collection: (Option<(u64, BucketId)>, u64),
@@ -196,13 +197,13 @@ impl Scrub {
     }
 
     /// Counts a scanned page, and queues its damaged records for a second read.
-    pub(crate) fn record_page(&mut self, records: usize, bytes: usize, damaged: Vec<RecordKey>) {
+    pub(crate) fn record_page(&mut self, records: usize, bytes: usize, corrupt: Vec<RecordKey>) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
             pass.bytes += bytes as u64;
-            pass.damaged += damaged.len() as u64;
+            pass.corrupt += corrupt.len() as u64;
         }
-        self.reread_queue.extend(damaged);
+        self.reread_queue.extend(corrupt);
     }
 
     /// Counts a record towards its collection. The items of a collection follow each other.
@@ -257,7 +258,7 @@ impl Scrub {
 
     /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
     /// progress.
-    pub(crate) fn reread_damaged(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+    pub(crate) fn reread_corrupt(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.reread_queue.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
@@ -292,7 +293,7 @@ impl Scrub {
         cx.out.event(Event::Scrubbed {
             records: pass.records,
             bytes: pass.bytes,
-            damaged: pass.damaged,
+            corrupt: pass.corrupt,
         });
         self.last_pass = Some((pass, cx.now.wall_ms));
         if self.completed_seq < self.requested_seq {
@@ -322,7 +323,7 @@ impl Scrub {
             },
             records: reported.map_or(0, |pass| pass.records),
             bytes: reported.map_or(0, |pass| pass.bytes),
-            damaged: reported.map_or(0, |pass| pass.damaged),
+            corrupt: reported.map_or(0, |pass| pass.corrupt),
             ended_ms_ago: last.map(|(_, at)| now.wall_ms.saturating_sub(*at)),
         }
     }
@@ -425,14 +426,14 @@ mod tests {
 
     #[test]
     fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {
-        for is_damaged in [false, true] {
+        for is_corrupt in [false, true] {
             let mut shared = shared(3);
-            let damaged = is_damaged.then(|| record_key(&shared.cluster, "cart"));
+            let corrupt = is_corrupt.then(|| record_key(&shared.cluster, "cart"));
             let mut scrub = Scrub::new(None, Instant::START);
             scrub.ensure_pass_started(Instant::START);
-            scrub.record_page(1, 100, damaged.into_iter().collect());
+            scrub.record_page(1, 100, corrupt.into_iter().collect());
             scrub.on_scan_complete(&mut shared.cx());
-            assert_eq!(scrub.last_pass.is_none(), is_damaged);
+            assert_eq!(scrub.last_pass.is_none(), is_corrupt);
         }
     }
 }

@@ -682,7 +682,7 @@ impl Session {
             cx.out.scan(ScanPurpose::Trees, command);
             return true;
         }
-        for record_key in std::mem::take(&mut scan.damaged) {
+        for record_key in std::mem::take(&mut scan.corrupt_keys) {
             cx.submit_for(Caller::Nobody, &record_key, Job::Read);
         }
         self.on_own_listing(scan);

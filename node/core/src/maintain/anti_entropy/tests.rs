@@ -181,7 +181,7 @@ fn a_scrub_finds_damage_before_anybody_reads_the_record() {
     fixture.store_raw("cart", Bytes::from_static(b"rotten"));
     fixture.node.scrub(true);
     fixture.advance_ms(2_000);
-    let is_reported = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
+    let is_reported = |event: &Event| matches!(event, Event::Scrubbed { corrupt: 1, .. });
     assert!(fixture.events.iter().any(is_reported));
     let recovery = fixture.take_sent(|message| match message {
         Message::Fetch {

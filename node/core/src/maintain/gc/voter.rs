@@ -22,7 +22,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{VersionSet, digest},
     },
-    replica::{Caller, DamageId, JobResult, FoldVote, GcRequest, LocalRecord, Job},
+    replica::{Caller, CorruptionId, JobResult, FoldVote, GcRequest, LocalRecord, Job},
     runtime::context::Cx,
     storage::{RecordKey, identity::lifecycle::Lifecycle},
 };
@@ -65,7 +65,7 @@ pub(crate) struct GcVoter {
     /// value.
     last_fences: LiteMap<u8, (NodeId, GcEpoch)>,
     /// For each slot and initiator, the last damage that this node had found at its first vote.
-    corruption_at_vote: LiteMap<(u8, NodeId), DamageId>,
+    corruption_at_vote: LiteMap<(u8, NodeId), CorruptionId>,
 }
 
 impl GcVoter {
@@ -97,10 +97,10 @@ impl GcVoter {
                 ..
             } => {
                 // A record that was damaged between two votes may have passed on a state without the first.
-                let damage = cx.replica.last_damage();
-                let is_invalidated = again && self.corruption_at_vote.get(&(slot, from)) != Some(&damage);
+                let corruption = cx.replica.last_corruption();
+                let is_invalidated = again && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
                 if !again {
-                    self.corruption_at_vote.insert((slot, from), damage);
+                    self.corruption_at_vote.insert((slot, from), corruption);
                 }
                 if !is_ready || is_invalidated {
                     let body = GcMessage::Voted {

@@ -40,7 +40,7 @@ pub(crate) fn begin(
 ) {
     let count = page.records.len();
     if count > HANDOFF_RECORDS_MAX {
-        return cx.out.event(Event::DamagedMessage { from: sender });
+        return cx.out.event(Event::CorruptMessage { from: sender });
     }
     let running = operations.handles_of_type::<ReceiveHandoffOp>();
     let is_same = |op: &mut ReceiveHandoffOp| op.sender == sender && op.id == id;
@@ -133,7 +133,7 @@ impl ReceiveHandoffOp {
             let record = std::mem::take(&mut sent.record);
             match format::decode(&sent.key, &record) {
                 Err(_) => {
-                    cx.out.event(Event::DamagedMessage { from: self.sender });
+                    cx.out.event(Event::CorruptMessage { from: self.sender });
                     *verdict = failed("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {

@@ -124,7 +124,7 @@ fn store_hint(
 ) {
     let verdict = match format::decode(&hint.key, record) {
         Err(_) => {
-            cx.out.event(Event::DamagedMessage { from });
+            cx.out.event(Event::CorruptMessage { from });
             WriteAck::Failed("the record was corrupt on arrival".to_owned())
         }
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {

@@ -168,7 +168,7 @@ impl Cleanup {
         );
         let cluster = cx.cluster;
         cx.replica
-            .forget_unowned_damage(|key| cluster.is_owned_here(key));
+            .forget_unowned_corruption(|key| cluster.is_owned_here(key));
         store_clean_epoch(cx);
         true
     }

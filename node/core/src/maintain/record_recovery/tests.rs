@@ -19,7 +19,7 @@ use crate::{
     storage::{Table, Write, gap::Gap},
 };
 
-const ROTTEN: Bytes = Bytes::from_static(b"rotten");
+const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
 
 /// Takes the requests for full records that the node's recovery has sent.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
@@ -34,10 +34,10 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 }
 
 /// Returns a node whose damaged record another node has tried to read, and the record's key.
-fn damaged() -> (Fixture, String) {
+fn with_corrupt_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.store_raw(&key, ROTTEN);
+    fixture.store_raw(&key, CORRUPT_BYTES);
     read(&mut fixture, &key);
     (fixture, key)
 }
@@ -87,7 +87,7 @@ fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaSta
 
 #[test]
 fn a_damaged_record_is_neither_absent_nor_sent() {
-    let (mut fixture, _) = damaged();
+    let (mut fixture, _) = with_corrupt_record();
     assert_eq!(take_responses(&mut fixture), [(ReplicaState::Unreadable, true)]);
     let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
     assert!(fixture.events.iter().any(is_reported), "an operator can see it");
@@ -95,12 +95,12 @@ fn a_damaged_record_is_neither_absent_nor_sent() {
 
 #[test]
 fn a_damaged_record_is_recovered_from_all_other_replicas() {
-    let (mut fixture, key) = damaged();
+    let (mut fixture, key) = with_corrupt_record();
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 2);
     let record = fixture.record(&key, "kept");
     respond(&mut fixture, fetches[0], ReplicaState::Present(record));
-    assert_eq!(fixture.read_raw(&key), Some(ROTTEN), "the other may have more");
+    assert_eq!(fixture.read_raw(&key), Some(CORRUPT_BYTES), "the other may have more");
     respond(&mut fixture, fetches[1], ReplicaState::Absent);
     let recovered = fixture.stored(&key).expect("it is readable again");
     assert!(!recovered.suspect);
@@ -109,7 +109,7 @@ fn a_damaged_record_is_recovered_from_all_other_replicas() {
 
 #[test]
 fn a_record_is_recovered_once_however_often_it_is_read() {
-    let (mut fixture, key) = damaged();
+    let (mut fixture, key) = with_corrupt_record();
     read(&mut fixture, &key);
     assert_eq!(take_fetches(&mut fixture).len(), 2);
 }
@@ -118,7 +118,7 @@ fn a_record_is_recovered_once_however_often_it_is_read() {
 fn a_record_is_not_recovered_without_a_replica() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.store_raw(&key, ROTTEN);
+    fixture.store_raw(&key, CORRUPT_BYTES);
     fixture.stop_peer(node(3));
     read(&mut fixture, &key);
     assert!(take_fetches(&mut fixture).is_empty(), "n3 may have more");
@@ -129,7 +129,7 @@ fn a_record_is_not_recovered_without_a_replica() {
 
 #[test]
 fn a_copy_over_a_damaged_record_does_not_count() {
-    let (mut fixture, key) = damaged();
+    let (mut fixture, key) = with_corrupt_record();
     take_responses(&mut fixture);
     let record_key = fixture.record_key(&key);
     let record = fixture.record(&key, "newer");
@@ -158,7 +158,7 @@ fn a_recovery_stores_nothing_on_a_node_that_has_lost_the_key_and_cleaned_up() {
     let key = fixture.key(true);
     let switched = moving_config(&fixture.config(), &[2, 3, 4]).switch_reads(|_| NodeUuid::ANY);
     fixture.adopt(&switched);
-    fixture.store_raw(&key, ROTTEN);
+    fixture.store_raw(&key, CORRUPT_BYTES);
     read(&mut fixture, &key);
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 3);

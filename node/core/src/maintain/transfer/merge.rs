@@ -131,7 +131,7 @@ impl PageMerger {
             return;
         };
         let Ok(decoded) = format::decode(&key, &row.record) else {
-            cx.out.event(Event::DamagedMessage { from: self.source });
+            cx.out.event(Event::CorruptMessage { from: self.source });
             // With the right checksum, the source's own copy is malformed, and would come again.
             self.is_rejected |= !format::is_intact(&key, &row.record);
             return;

@@ -650,7 +650,7 @@ fn maintenance() -> Vec<Message> {
         progress_ppm: 500_000,
         records: 4,
         bytes: 5,
-        damaged: 6,
+        corrupt: 6,
         ended_ms_ago: Some(7),
         job: None,
     };

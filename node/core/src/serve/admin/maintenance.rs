@@ -208,7 +208,7 @@ fn report_scrubs(cx: &Cx<'_>, responses: &Gather<AskScrub>) -> Response {
             reached_millionths: progress.progress_ppm,
             records: progress.records,
             bytes: progress.bytes,
-            damaged: progress.damaged,
+            damaged: progress.corrupt,
             ended_ms_ago: progress.ended_ms_ago,
             progress: progress.job,
         }

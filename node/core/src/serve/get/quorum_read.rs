@@ -41,7 +41,7 @@ use crate::{
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, VersionSet, VersionVector},
     },
-    replica::{DamageId, JobResult, LocalRecord, Job, OpHandle, Rejection, StoredRecord},
+    replica::{CorruptionId, JobResult, LocalRecord, Job, OpHandle, Rejection, StoredRecord},
     runtime::{
         context::{Cx, Origin},
         scatter_gather::Gather,
@@ -143,7 +143,7 @@ pub(crate) struct ReadOp {
     saw_corruption: bool,
     /// Identifies the damage of the local record, if that damage was known before the read asked
     /// the other replicas.
-    damage: Option<DamageId>,
+    corruption_id: Option<CorruptionId>,
     /// This node's GC epoch when the read began.
     gc_epoch: GcEpoch,
     /// How many read repairs of the local record this read has submitted that are not stored yet. A
@@ -213,13 +213,13 @@ impl ReadOp {
             deadline,
             is_local_suspect: false,
             saw_corruption: false,
-            damage: None,
+            corruption_id: None,
             gc_epoch,
             local_repairs: 0,
             outdated_repairs: 0,
             reserved_bytes: 0,
         };
-        op.damage = cx.replica.damage_id(&op.record_key);
+        op.corruption_id = cx.replica.corruption_id(&op.record_key);
         op.is_local_suspect = op.is_recovery();
         op.cached = cx
             .replica
@@ -579,7 +579,7 @@ impl ReadOp {
         self.calls.restart();
         self.phase = ReadPhase::Gathering;
         self.is_local_suspect = self.is_recovery();
-        self.damage = cx.replica.damage_id(&self.record_key);
+        self.corruption_id = cx.replica.corruption_id(&self.record_key);
         if !self.fetch_initial_quorum(cx) {
             return self.fail_without_quorum(cx);
         }

@@ -111,9 +111,9 @@ mod tests {
                 1
             );
             for at in 0..cursor.len() {
-                let mut damaged = cursor.to_vec();
-                damaged[at] ^= 1;
-                assert!(scope.decode_cursor(&damaged.into()).is_err());
+                let mut corrupt = cursor.to_vec();
+                corrupt[at] ^= 1;
+                assert!(scope.decode_cursor(&corrupt.into()).is_err());
                 assert!(scope.decode_cursor(&cursor.slice(..at)).is_err());
             }
         }

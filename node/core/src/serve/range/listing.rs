@@ -286,21 +286,21 @@ impl ListingOp {
     ) {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let mut merged = VersionSet::default();
-        let mut damaged = Nodes::new();
+        let mut corrupt = Nodes::new();
         // A copy on another node is left over from an earlier ring.
         for (node, row) in copies.iter().filter(|(node, _)| quorum.has_voter(*node)) {
             match format::decode(&key, &row.record) {
                 Ok(record) => {
                     // A merge fails only if equal dots have different values, and rows have no values.
                     let _ = merged.merge(&record.version_set);
-                    damaged.extend(record.suspect.then_some(*node));
+                    corrupt.extend(record.suspect.then_some(*node));
                 }
-                Err(_) => damaged.push(*node),
+                Err(_) => corrupt.push(*node),
             }
         }
-        let is_sound = |node| pages.contains_key(&node) && !damaged.contains(&node);
+        let is_intact = |node| pages.contains_key(&node) && !corrupt.contains(&node);
         let now_ms = cx.time_for_expiry(&merged);
-        let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
+        let is_sure = quorum.is_met(is_intact) && now_ms.is_some();
         let state = merged.visible_at(now_ms.unwrap_or(0));
         let mut live = state.visible_values(now_ms.unwrap_or(0)).peekable();
         if live.peek().is_some() || !is_sure {
@@ -356,7 +356,7 @@ impl ListingOp {
             self.dead_keys += 1;
             return;
         }
-        let is_damaged = |node| {
+        let is_corrupt = |node| {
             copies
                 .iter()
                 .any(|(holder, row)| *holder == node && row.is_suspect)
@@ -364,7 +364,7 @@ impl ListingOp {
         let digest = match &got {
             Some(got) => Some(listing_digest(&got.siblings)),
             None => quorum
-                .is_met(|node| pages.contains_key(&node) && !is_damaged(node))
+                .is_met(|node| pages.contains_key(&node) && !is_corrupt(node))
                 .then_some(0),
         };
         let found = got.map(|got| QueryItem {

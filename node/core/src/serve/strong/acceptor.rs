@@ -29,7 +29,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
                 let job = Job::Accept(decoded.version_set, base, gc_epoch);
                 (key, round, job)
             }
-            Err(_) => return cx.out.event(Event::DamagedMessage { from }),
+            Err(_) => return cx.out.event(Event::CorruptMessage { from }),
         },
     };
 

@@ -13,7 +13,7 @@ use super::resend_timer;
 use crate::{
     message::strong::{StrongRequest, StrongVote},
     model::versions::{VersionSet, strong::Round},
-    replica::{Caller, DamageId, Job, OpHandle},
+    replica::{Caller, CorruptionId, Job, OpHandle},
     runtime::{
         context::Cx,
         scatter_gather::Gather,
@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct RecoveryOp {
     record_key: RecordKey,
-    damage: DamageId,
+    corruption_id: CorruptionId,
     /// All owners except this node.
     other_owners: Vec<NodeId>,
     round: Round,
@@ -49,7 +49,7 @@ impl RecoveryOp {
             return None;
         }
         let mut op = Self {
-            damage: cx.replica.damage_id(&record_key)?,
+            corruption_id: cx.replica.corruption_id(&record_key)?,
             other_owners: others,
             round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
@@ -95,7 +95,7 @@ impl RecoveryOp {
         for (_, state) in self.promises.responses() {
             newest.merge(state).ok();
         }
-        let job = Job::Recover(self.damage, self.round, newest);
+        let job = Job::Recover(self.corruption_id, self.round, newest);
         cx.submit_for(Caller::Nobody, &self.record_key, job);
         Flow::Finished
     }

@@ -29,8 +29,8 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaSta
 }
 
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
-/// key's version vector. With `is_damaged`, the last replica's record is damaged.
-fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
+/// key's version vector. With `is_corrupt`, the last replica's record is damaged.
+fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let record_key = fixture.record_key("cart");
     let seen = put(None, &mut minter(9), 1, &[], Some("old")).context();
@@ -53,7 +53,7 @@ fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
         ..GetRequest::default()
     }));
     for (from, id) in take_fetches(&mut fixture) {
-        let state = if is_damaged && from == node(3) {
+        let state = if is_corrupt && from == node(3) {
             ReplicaState::Unreadable
         } else {
             present(&fixture, "cart", &stored)

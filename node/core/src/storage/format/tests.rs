@@ -173,9 +173,9 @@ fn every_flipped_bit_and_every_truncation_is_noticed() {
     for record in [golden(), golden_lww(), golden_strong(), golden_pieces()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&KEY, &Bytes::from(damaged)).is_err());
+            let mut corrupt = bytes.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&KEY, &Bytes::from(corrupt)).is_err());
         }
         for length in 0..bytes.len() {
             assert!(decode(&KEY, &bytes.slice(..length)).is_err());
@@ -334,9 +334,9 @@ proptest! {
         let bytes = encode(&KEY, &record);
         let index = at.index(bytes.len());
         prop_assert!(decode(&KEY, &bytes.slice(..index)).is_err());
-        let mut damaged = bytes.to_vec();
-        damaged[index] ^= 1 << bit;
-        prop_assert!(decode(&KEY, &Bytes::from(damaged)).is_err());
+        let mut corrupt = bytes.to_vec();
+        corrupt[index] ^= 1 << bit;
+        prop_assert!(decode(&KEY, &Bytes::from(corrupt)).is_err());
     }
 
     #[test]

@@ -232,14 +232,14 @@ impl Manifest {
             return Ok(None);
         };
         let at = folder.display_path(name);
-        let damaged = |error: String| {
+        let corrupt = |error: String| {
             Failure::new(
                 ErrorCode::Internal,
                 format!("{at} is damaged: {}", show_key(error.as_bytes())),
             )
         };
         let FormatHeader { format, checksum } =
-            serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+            serde_json::from_slice(&bytes).map_err(|error| corrupt(error.to_string()))?;
         if format > FORMAT_VERSION {
             return Err(Failure::usage(format!(
                 "{at} has format {format} and was written by a newer release; this release reads \
@@ -257,7 +257,7 @@ impl Manifest {
             );
             return Err(Failure::new(ErrorCode::Internal, message));
         }
-        Self::parse(&bytes).map_err(damaged).map(Some)
+        Self::parse(&bytes).map_err(corrupt).map(Some)
     }
 
     /// Parses the text of a manifest, and refuses what no backup writes.

@@ -87,7 +87,7 @@ pub(super) enum StoredRecord {
     /// The record is undamaged. A record without siblings marks a deleted key.
     Intact(BulkRecord),
     /// The record cannot be read.
-    Damaged,
+    Corrupt,
 }
 
 #[derive(Deserialize)]
@@ -117,7 +117,7 @@ pub(super) struct BackupChain {
 
 /// The damage that was found in the files of a bucket.
 #[derive(Debug, Default)]
-pub(super) struct BackupDamage {
+pub(super) struct BackupCorruption {
     /// The number of damaged records whose keys are unknown, because the index is damaged too.
     pub(super) unknown_keys: u64,
     /// The damaged or missing files.
@@ -233,17 +233,17 @@ impl BackupChain {
     }
 
     /// Returns the newest record of each key of a bucket, sorted by ring token and key. Adds all
-    /// damage that it meets to `damage`.
+    /// damage that it meets to `corruption`.
     pub(super) fn records<'a>(
         &'a self,
         bucket: &'a str,
-        damage: &'a RefCell<BackupDamage>,
+        corruption: &'a RefCell<BackupCorruption>,
     ) -> impl Iterator<Item = (KeyPosition, StoredRecord)> {
         let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
             let files = &part.files;
             let records = files
                 .iter()
-                .flat_map(move |pair| read(folder, pair, damage));
+                .flat_map(move |pair| read(folder, pair, corruption));
             records
                 .map(move |entry| entry.map(|(key, found)| (manifest.position(bucket, key), found)))
         });
@@ -254,7 +254,7 @@ impl BackupChain {
             .into_iter()
             .flat_map(|part| &part.unreadable);
         let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_name(key)).collect();
-        merge_layers(layers.collect(), |_| StoredRecord::Damaged)
+        merge_layers(layers.collect(), |_| StoredRecord::Corrupt)
             .filter(move |((_, key), _)| !unreadable.contains(key))
     }
 }
@@ -269,14 +269,14 @@ pub(super) fn check_reusable(folder: &Folder, manifest: &Manifest, advice: &str)
         } else {
             has_hash(&record_file(folder, pair)?, &pair.blake3)
         };
-        let damaged = if !is_intact {
+        let corrupt = if !is_intact {
             records
         } else if intact_index(folder, pair).is_none() {
             pair.keys_file()
         } else {
             continue;
         };
-        let message = format!("{} is damaged or missing; {advice}", folder.display_path(&damaged));
+        let message = format!("{} is damaged or missing; {advice}", folder.display_path(&corrupt));
         return Err(Failure::new(ErrorCode::Internal, message));
     }
     Ok(())
@@ -377,19 +377,19 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
 }
 
 /// Reads a file of records. If the file is damaged, reads each block separately, and checks its
-/// records against the index. `damage` is complete when the iterator has ended. `None` stands for lost
+/// records against the index. `corruption` is complete when the iterator has ended. `None` stands for lost
 /// records whose keys are unknown.
 fn read<'a>(
     folder: &Folder,
     pair: &FilePair,
-    damage: &'a RefCell<BackupDamage>,
+    corruption: &'a RefCell<BackupCorruption>,
 ) -> Box<dyn Iterator<Item = Option<(Name, StoredRecord)>> + 'a> {
     let data = record_file(folder, pair)
         .inspect_err(|failure| note(&format!("warning: {failure}")))
         .unwrap_or_default();
     let is_intact = has_hash(&data, &pair.blake3);
     if !is_intact {
-        damage
+        corruption
             .borrow_mut()
             .files
             .push(folder.display_path(&pair.records_file()));
@@ -409,18 +409,18 @@ fn read<'a>(
                 let record = records.next().flatten().filter(|record| record.key == key);
                 Some((
                     key,
-                    record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
+                    record.map_or(StoredRecord::Corrupt, StoredRecord::Intact),
                 ))
             }));
         }
-        None => damage.borrow_mut().files.push(folder.display_path(&pair.keys_file())),
+        None => corruption.borrow_mut().files.push(folder.display_path(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
-    damage.borrow_mut().unknown_keys += pair.records;
+    corruption.borrow_mut().unknown_keys += pair.records;
     let records = records_in(intact_blocks(&data)).chain([None]);
     Box::new((0..pair.records).zip(records).map(move |(_, record)| {
         let record = record.filter(|record| has_valid_length(&record.key))?;
-        damage.borrow_mut().unknown_keys -= 1;
+        corruption.borrow_mut().unknown_keys -= 1;
         Some((record.key.clone(), StoredRecord::Intact(record)))
     }))
 }
@@ -471,7 +471,7 @@ fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredReco
         });
         (
             key,
-            record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
+            record.map_or(StoredRecord::Corrupt, StoredRecord::Intact),
         )
     });
     found.collect()

@@ -28,7 +28,7 @@ use self::{
 use super::{
     access::{self, AccessPlan, AccessScope},
     manifest::{BucketBackup, Manifest},
-    read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
+    read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
     selection::SelectionArgs,
     totals::BackupTotals,
 };
@@ -490,11 +490,11 @@ impl RestoreArgs {
         let mut counts = RestoreCounts::default();
         let settings = &dest.backup.settings;
         let mut selection = dest.keys.selection();
-        let damage = RefCell::new(BackupDamage::default());
+        let corruption = RefCell::new(BackupCorruption::default());
         let mut writes = writer
             .clone()
             .map(|writer| RestoreWrites::new(writer, checkpoint, tally));
-        for ((_, key), found) in chain.records(&settings.name, &damage) {
+        for ((_, key), found) in chain.records(&settings.name, &corruption) {
             if let Some(writes) = &mut writes {
                 writes.on_record_scanned(&mut counts, totals).await?;
             }
@@ -502,12 +502,12 @@ impl RestoreArgs {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
-                StoredRecord::Intact(_) | StoredRecord::Damaged if !selection.matches(&key) => {
+                StoredRecord::Intact(_) | StoredRecord::Corrupt if !selection.matches(&key) => {
                     continue;
                 }
                 StoredRecord::Intact(record) => record,
-                StoredRecord::Damaged => {
-                    totals.count_damaged(&settings.name, key);
+                StoredRecord::Corrupt => {
+                    totals.count_corrupt(&settings.name, key);
                     continue;
                 }
             };
@@ -529,16 +529,16 @@ impl RestoreArgs {
             check_same_bucket(&writer.client, &writer.bucket).await?;
         }
         totals.add_unreadable(dest.backup, |key| selection.matches(key));
-        let damage = damage.into_inner();
+        let corruption = corruption.into_inner();
         for key in selection.missing() {
-            if damage.unknown_keys == 0 {
+            if corruption.unknown_keys == 0 {
                 counts.missing.push(key);
             } else {
                 // The key may be among those whose names are lost.
-                totals.count_damaged(&settings.name, key);
+                totals.count_corrupt(&settings.name, key);
             }
         }
-        totals.add_corruption(damage);
+        totals.add_corruption(corruption);
         Ok(counts)
     }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     manifest::{BucketBackup, decode_name},
-    read::BackupDamage,
+    read::BackupCorruption,
 };
 use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 
@@ -25,7 +25,7 @@ pub(super) struct BackupTotals {
     pub(super) siblings: u64,
     pub(super) bytes: u64,
     /// Keys that cannot be read, each with its bucket.
-    damaged: Vec<(String, Name)>,
+    corrupt: Vec<(String, Name)>,
     name_bytes: usize,
     corrupt_unlisted: u64,
     corrupt_unnamed: u64,
@@ -39,18 +39,18 @@ impl BackupTotals {
         self.bytes += record.bytes();
     }
 
-    pub(super) fn count_damaged(&mut self, bucket: &str, key: Name) {
-        if self.damaged.len() < LISTED_KEYS_MAX && self.name_bytes < NAME_BYTES_MAX {
+    pub(super) fn count_corrupt(&mut self, bucket: &str, key: Name) {
+        if self.corrupt.len() < LISTED_KEYS_MAX && self.name_bytes < NAME_BYTES_MAX {
             self.name_bytes += bucket.len() + key.bytes();
-            self.damaged.push((bucket.to_owned(), key));
+            self.corrupt.push((bucket.to_owned(), key));
         } else {
             self.corrupt_unlisted += 1;
         }
     }
 
-    pub(super) fn add_corruption(&mut self, damage: BackupDamage) {
-        self.corrupt_unnamed += damage.unknown_keys;
-        self.corrupt_files.extend(damage.files);
+    pub(super) fn add_corruption(&mut self, corruption: BackupCorruption) {
+        self.corrupt_unnamed += corruption.unknown_keys;
+        self.corrupt_files.extend(corruption.files);
     }
 
     /// Adds the selected keys that could not be read when the backup was made.
@@ -65,21 +65,21 @@ impl BackupTotals {
             .map(|key| decode_name(key))
             .filter(is_selected)
         {
-            self.count_damaged(&part.settings.name, key);
+            self.count_corrupt(&part.settings.name, key);
         }
     }
 
     /// Returns the exit code: 1 if anything is missing or damaged.
     pub(super) fn exit_code(&self) -> u8 {
-        u8::from(!self.damaged.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty())
+        u8::from(!self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty())
     }
 
     pub(super) fn json(&self, began: Instant) -> Value {
-        let damaged = self.damaged.iter();
-        let damaged = damaged.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
+        let corrupt = self.corrupt.iter();
+        let corrupt = corrupt.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
         json!({
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
-            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
+            "damaged": corrupt.collect::<Vec<_>>(), "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
             "damaged_files": self.corrupt_files,
             "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
         })
@@ -93,10 +93,10 @@ impl BackupTotals {
                 .iter()
                 .map(|file| format!("damaged file: {file}")),
         );
-        let keys = self.damaged.iter().take(KEYS_SHOWN);
+        let keys = self.corrupt.iter().take(KEYS_SHOWN);
         lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_name(key))));
-        if self.damaged.len() > KEYS_SHOWN {
-            let more = self.damaged.len() - KEYS_SHOWN;
+        if self.corrupt.len() > KEYS_SHOWN {
+            let more = self.corrupt.len() - KEYS_SHOWN;
             lines.push(format!(
                 "{more} more keys are damaged; use --output json to list them"
             ));

@@ -120,7 +120,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
     pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), Failure> {
-        let unreadable = page.damaged.iter().map(|(key, _)| encode_name(key));
+        let unreadable = page.corrupt.iter().map(|(key, _)| encode_name(key));
         self.bucket().unreadable.extend(unreadable);
         self.bucket().keys_read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();

@@ -87,7 +87,7 @@ pub(crate) struct ValuePage {
     /// A summary of every key of the page in order, including the unchanged keys that were not read.
     pub(crate) outlines: Vec<(Name, Outline)>,
     /// The keys that no replica can read, and why.
-    pub(crate) damaged: Vec<(Name, Failure)>,
+    pub(crate) corrupt: Vec<(Name, Failure)>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
     /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
@@ -324,7 +324,7 @@ impl<'a> ValueReader<'a> {
                             ErrorCode::Internal | ErrorCode::InvalidArgument
                         ) =>
                 {
-                    read.damaged.push((key, error.into()));
+                    read.corrupt.push((key, error.into()));
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -396,7 +396,7 @@ fn quarantine_row(
             .map(|copy| copy.len() as u64)
             .max()
             .unwrap_or(0),
-        damaged: true,
+        corrupt: true,
         ..QuarantineRow::default()
     };
     // The version vectors order the copies that the engine could not. A failed merge changes nothing.

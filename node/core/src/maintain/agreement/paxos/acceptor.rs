@@ -19,7 +19,7 @@ const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 /// Error: the acceptor's stored Paxos state is damaged, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node's stored Paxos state for the next ring is corrupt")]
-pub(crate) struct BadAcceptor;
+pub(crate) struct CorruptAcceptor;
 
 /// One voter's state for one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,10 +88,10 @@ impl Acceptor {
     }
 
     /// Decodes an acceptor's state that [`to_bytes`](Self::to_bytes) has encoded.
-    pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, BadAcceptor> {
-        let body = FORMAT.decode(bytes).map_err(|_| BadAcceptor)?;
+    pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, CorruptAcceptor> {
+        let body = FORMAT.decode(bytes).map_err(|_| CorruptAcceptor)?;
         if body.len() < FIXED_BYTES {
-            return Err(BadAcceptor);
+            return Err(CorruptAcceptor);
         }
         let mut rest = bytes.slice_ref(body);
         let epoch = rest.get_u64_le();

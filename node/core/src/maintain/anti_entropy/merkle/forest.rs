@@ -179,7 +179,7 @@ pub(crate) struct PageFindings {
     /// The leaves whose earlier hashes were wrong or in doubt.
     pub(crate) suspect_span: Option<LeafRange>,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
-    pub(crate) damaged: Vec<RecordKey>,
+    pub(crate) corrupt_keys: Vec<RecordKey>,
     /// The records that a pass over all of them has read.
     pub(crate) records: Vec<(RecordKey, LocalRecord)>,
     /// True if the scan reached the end of the token space.
@@ -563,7 +563,7 @@ impl MerkleForest {
             findings.records.push((record_key.clone(), local_state.clone()));
         }
         if !is_single && local_state.is_suspect() {
-            findings.damaged.push(record_key.clone());
+            findings.corrupt_keys.push(record_key.clone());
         }
         scan.scanned_hashes.insert(record_key, hash);
     }
@@ -615,7 +615,7 @@ impl MerkleForest {
             .filter(|(record_key, _)| *record_key <= last)
         {
             // The write that repairs a damaged record may not know what the scan has read.
-            if hash == self.hasher.hash_damaged_record(&record_key) {
+            if hash == self.hasher.hash_corrupt_record(&record_key) {
                 scan.scanned_hashes.insert(record_key, hash);
             } else {
                 let sum = sums.entry(record_key.bucket).or_default();

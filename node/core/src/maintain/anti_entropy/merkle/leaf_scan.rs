@@ -65,7 +65,7 @@ pub(crate) struct LeafScan {
     /// True if damage has kept the store from listing some keys.
     pub(crate) is_incomplete: bool,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
-    pub(crate) damaged: Vec<RecordKey>,
+    pub(crate) corrupt_keys: Vec<RecordKey>,
 }
 
 impl LeafScan {
@@ -102,7 +102,7 @@ impl LeafScan {
             summed: (0, 0),
             more: false,
             is_incomplete: false,
-            damaged: Vec::new(),
+            corrupt_keys: Vec::new(),
         };
         if let Some(after) = &resumed {
             let passed = scan.add_sections(sections, after).unwrap_or(after);
@@ -278,7 +278,7 @@ impl LeafScan {
             return self.add_to_chunk(record_key, hash, value.len());
         }
         if local_state.is_suspect() {
-            self.damaged.push(record_key.clone());
+            self.corrupt_keys.push(record_key.clone());
         }
         let summary = match &local_state {
             LocalRecord::Present(stored) if stored.record.version_set.version_vector().is_empty() => {
@@ -467,11 +467,11 @@ mod tests {
     }
 
     /// Lists `leaves` in a store that has `each` records in each of its first 2,000 leaves, and cannot read
-    /// leaf `damaged`. Returns the keys, and how many commands and records that took.
+    /// leaf `corrupt`. Returns the keys, and how many commands and records that took.
     fn list(
         leaves: &[u32],
         each: u64,
-        damaged: u32,
+        corrupt: u32,
         width: usize,
     ) -> (Vec<RecordKey>, usize, usize) {
         let catalogue = Catalogue::founding(3);
@@ -505,8 +505,8 @@ mod tests {
             commands += 1;
             records += page.len();
             let more = start + page.len() < end;
-            let is_damaged = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(damaged));
-            let items = if is_damaged {
+            let is_corrupt = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(corrupt));
+            let items = if is_corrupt {
                 Err(Unreadable {
                     reason: String::new(),
                 })
@@ -515,7 +515,7 @@ mod tests {
             };
             next = scan.on_page_scanned(ticket, &items, more, &sections, &mut hasher, &catalogue);
         }
-        assert_eq!(scan.is_incomplete, leaves.contains(&damaged));
+        assert_eq!(scan.is_incomplete, leaves.contains(&corrupt));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);
         (keys.collect(), commands, records)
     }
@@ -524,13 +524,13 @@ mod tests {
     fn wide_pages_list_the_same_keys_with_few_commands_and_little_waste() {
         for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
             let leaves: Vec<u32> = (0..2_000).step_by(step).collect();
-            for damaged in [700, 701, 5_000] {
-                let (keys, commands, records) = list(&leaves, each, damaged, 1);
+            for corrupt in [700, 701, 5_000] {
+                let (keys, commands, records) = list(&leaves, each, corrupt, 1);
                 assert_eq!(commands, leaves.len());
-                let (same, fewer, more) = list(&leaves, each, damaged, 256);
+                let (same, fewer, more) = list(&leaves, each, corrupt, 256);
                 assert_eq!(keys, same);
                 assert!(more <= records + SKIPPED_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS);
-                assert!(damaged < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
+                assert!(corrupt < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
             }
         }
     }

@@ -66,7 +66,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
         hint_for: quarantined.hint_for.map(|owner| cx.cluster.name(owner)),
-        damaged: true,
+        corrupt: true,
         ..QuarantineRow::default()
     };
     if let Some((why, record)) = quarantine::decode_value(value) {

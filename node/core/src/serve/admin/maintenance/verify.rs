@@ -188,7 +188,7 @@ impl VerifyOp {
             let owns =
                 owners.contains(node) || cx.cluster.second_ring_owners(record_key).contains(node);
             if row.digest.is_none() {
-                defects.push((*node, Defect::Damaged));
+                defects.push((*node, Defect::Corrupt));
             } else if row.is_suspect {
                 defects.push((*node, Defect::Suspect));
             } else if !owns && settled {

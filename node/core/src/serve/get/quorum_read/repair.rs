@@ -163,7 +163,7 @@ impl ReadOp {
             incoming: merged.clone(),
             base: VersionVector::new(),
             bytes: Some(bytes.clone()),
-            repairs_corruption: self.damage.filter(|_| recovery),
+            repairs_corruption: self.corruption_id.filter(|_| recovery),
             gc_epoch: self.gc_epoch,
             may_vote: false,
             is_known_absent: false,
@@ -223,7 +223,7 @@ impl ReadOp {
     fn recovers_local_record(&self, cx: &Cx<'_>) -> bool {
         // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
         self.is_local_suspect
-            && self.damage.is_some()
+            && self.corruption_id.is_some()
             && cx.cluster.is_owned_here(&self.record_key)
             && Quorum::all_of(cx.cluster.owners(&self.record_key))
                 .is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))

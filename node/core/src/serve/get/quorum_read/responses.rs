@@ -80,7 +80,7 @@ impl ReadOp {
                         self.record_copy(cx, from, copy, counts)
                     }
                     Err(_) => {
-                        cx.out.event(Event::DamagedMessage { from });
+                        cx.out.event(Event::CorruptMessage { from });
                         self.record_failure(cx, from)
                     }
                 }
@@ -124,7 +124,7 @@ impl ReadOp {
             match decoded {
                 Ok(record) if merged.merge(&record.version_set).is_ok() => {}
                 Ok(_) | Err(_) => {
-                    cx.out.event(Event::DamagedMessage { from });
+                    cx.out.event(Event::CorruptMessage { from });
                     return self.record_failure(cx, from);
                 }
             }

@@ -143,7 +143,7 @@ impl ForestFixture {
         let value = format::encode(&record_key, &record(n));
         let key = record_key.store_key();
         let new = LocalRecord::decode(&record_key, &value);
-        let unreadable = self.disk.unreadable.take_if(|damaged| *damaged == key);
+        let unreadable = self.disk.unreadable.take_if(|corrupt| *corrupt == key);
         let old = match self.disk.records.insert(key, value) {
             Some(_) if unreadable.is_some() => LocalRecord::Unreadable,
             None => LocalRecord::Absent,
@@ -277,8 +277,8 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
     fixture.scan_all();
     let lost = fixture.record_key(5 << 55).store_key();
     fixture.disk.records.remove(&lost);
-    let rotten = fixture.stored(7 << 55);
-    *rotten = rotten.slice(1..);
+    let corrupt = fixture.stored(7 << 55);
+    *corrupt = corrupt.slice(1..);
     fixture.put(9 << 55, 5_000, false);
     assert_eq!(fixture.scan_all().1, 3);
     fixture.assert_matches_disk();
@@ -311,7 +311,7 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
     }
     fixture.scan_all();
     let leaf = Depth::MIN.leaf_of(200 << 55);
-    let sound = fixture
+    let intact = fixture
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
@@ -323,7 +323,7 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
-    assert!(unreadable != sound && unreadable != Some(0));
+    assert!(unreadable != intact && unreadable != Some(0));
     fixture.put(200 << 55, 7_000, true);
     let doubts = &fixture.forest.suspect_leaves;
     assert_eq!(

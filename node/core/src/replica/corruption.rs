@@ -24,11 +24,11 @@ use crate::storage::{
 
 /// Identifies one occurrence of damage to a record, so that a recovery cannot clear a later occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DamageId(u64);
+pub(crate) struct CorruptionId(u64);
 
 /// A record that does not count towards quorums, because it may have lost writes.
 #[derive(Debug)]
-pub(crate) enum Damage {
+pub(crate) enum Corruption {
     /// The record is unreadable.
     Unreadable(Location),
     /// The record was written over an unreadable one, and this node has not yet merged the copies of all
@@ -36,7 +36,7 @@ pub(crate) enum Damage {
     Suspect(Location),
 }
 
-impl Damage {
+impl Corruption {
     pub(crate) const fn location(&self) -> &Location {
         let (Self::Unreadable(location) | Self::Suspect(location)) = self;
         location
@@ -44,24 +44,24 @@ impl Damage {
 }
 
 #[derive(Debug)]
-struct TrackedDamage {
-    id: DamageId,
+struct TrackedCorruption {
+    id: CorruptionId,
     /// True if a new record has overwritten the unreadable one.
     overwritten: bool,
 }
 
 /// The damaged records that this node has found and not yet repaired.
 #[derive(Debug)]
-pub(super) struct Damages {
+pub(super) struct CorruptionTracker {
     capacity: usize,
     last_id: u64,
-    by_location: BTreeMap<Location, TrackedDamage>,
-    by_id: BTreeMap<DamageId, Location>,
+    by_location: BTreeMap<Location, TrackedCorruption>,
+    by_id: BTreeMap<CorruptionId, Location>,
     /// The gaps for which no other replica has anything more. A new state in them replaces the lost one.
     pub(super) unrecoverable: Vec<Gap>,
 }
 
-impl Damages {
+impl CorruptionTracker {
     pub(super) const fn new(max: usize) -> Self {
         Self {
             capacity: max,
@@ -81,21 +81,21 @@ impl Damages {
     }
 
     /// Returns the id of the newest damage.
-    pub(super) const fn last_id(&self) -> DamageId {
-        DamageId(self.last_id)
+    pub(super) const fn last_id(&self) -> CorruptionId {
+        CorruptionId(self.last_id)
     }
 
     /// Returns the id of the record's damage, or `None` if no damage is known.
-    pub(super) fn id(&self, location: &Location) -> Option<DamageId> {
+    pub(super) fn id(&self, location: &Location) -> Option<CorruptionId> {
         self.by_location.get(location).map(|tracked| tracked.id)
     }
 
     /// Records that a record was read and is damaged.
-    pub(super) fn on_damage_found(&mut self, damage: &Damage) {
-        let location = damage.location();
-        let (again, overwritten) = match damage {
-            Damage::Unreadable(_) => (self.by_location.get(location).is_some_and(|k| k.overwritten), false),
-            Damage::Suspect(_) => (false, true),
+    pub(super) fn on_corruption_found(&mut self, corruption: &Corruption) {
+        let location = corruption.location();
+        let (again, overwritten) = match corruption {
+            Corruption::Unreadable(_) => (self.by_location.get(location).is_some_and(|k| k.overwritten), false),
+            Corruption::Suspect(_) => (false, true),
         };
         if again {
             self.on_recovered(location);
@@ -109,10 +109,10 @@ impl Damages {
             self.by_location.remove(&oldest);
         }
         self.last_id += 1;
-        let id = DamageId(self.last_id);
+        let id = CorruptionId(self.last_id);
         self.by_id.insert(id, location.clone());
         self.by_location
-            .insert(location.clone(), TrackedDamage { id, overwritten });
+            .insert(location.clone(), TrackedCorruption { id, overwritten });
     }
 
     /// Records that a damaged record is being overwritten, but may still lack writes (it stays suspect).
@@ -161,43 +161,43 @@ mod tests {
         ))
     }
 
-    fn unreadable(key: u8) -> Damage {
-        Damage::Unreadable(location(key))
+    fn unreadable(key: u8) -> Corruption {
+        Corruption::Unreadable(location(key))
     }
 
     #[test]
     fn damage_found_twice_is_one_until_something_is_written_over_it() {
-        let mut damages = Damages::new(8);
-        damages.on_damage_found(&unreadable(1));
-        let first = damages.id(&location(1));
-        damages.on_damage_found(&unreadable(1));
-        assert_eq!(damages.id(&location(1)), first);
-        damages.on_suspect_write(&location(1));
-        damages.on_damage_found(&Damage::Suspect(location(1)));
-        assert_eq!(damages.id(&location(1)), first);
-        damages.on_damage_found(&unreadable(1));
-        assert!(first < damages.id(&location(1)));
+        let mut corruptions = CorruptionTracker::new(8);
+        corruptions.on_corruption_found(&unreadable(1));
+        let first = corruptions.id(&location(1));
+        corruptions.on_corruption_found(&unreadable(1));
+        assert_eq!(corruptions.id(&location(1)), first);
+        corruptions.on_suspect_write(&location(1));
+        corruptions.on_corruption_found(&Corruption::Suspect(location(1)));
+        assert_eq!(corruptions.id(&location(1)), first);
+        corruptions.on_corruption_found(&unreadable(1));
+        assert!(first < corruptions.id(&location(1)));
     }
 
     #[test]
     fn damage_after_recovery_is_another_one() {
-        let mut damages = Damages::new(8);
-        damages.on_damage_found(&unreadable(1));
-        let first = damages.id(&location(1));
-        damages.on_recovered(&location(1));
-        assert_eq!(damages.id(&location(1)), None);
-        damages.on_damage_found(&unreadable(1));
-        assert!(first < damages.id(&location(1)));
+        let mut corruptions = CorruptionTracker::new(8);
+        corruptions.on_corruption_found(&unreadable(1));
+        let first = corruptions.id(&location(1));
+        corruptions.on_recovered(&location(1));
+        assert_eq!(corruptions.id(&location(1)), None);
+        corruptions.on_corruption_found(&unreadable(1));
+        assert!(first < corruptions.id(&location(1)));
     }
 
     #[test]
     fn of_too_many_the_first_is_forgotten() {
-        let mut damages = Damages::new(2);
+        let mut corruptions = CorruptionTracker::new(2);
         for key in 1..=3 {
-            damages.on_damage_found(&unreadable(key));
+            corruptions.on_corruption_found(&unreadable(key));
         }
-        assert_eq!(damages.id(&location(1)), None);
-        assert!(damages.id(&location(2)).is_some() && damages.id(&location(3)).is_some());
-        assert_eq!((damages.len(), damages.by_id.len()), (2, 2));
+        assert_eq!(corruptions.id(&location(1)), None);
+        assert!(corruptions.id(&location(2)).is_some() && corruptions.id(&location(3)).is_some());
+        assert_eq!((corruptions.len(), corruptions.by_id.len()), (2, 2));
     }
 }

@@ -142,36 +142,36 @@ fn random_below(rng: &mut Pcg64Mcg, bound: usize) -> usize {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     BitFlip,
     ZeroPage,
     Truncate,
     Garbage,
 }
 
-fn inject(rng: &mut Pcg64Mcg, path: &Path, damage: Damage) -> String {
+fn inject(rng: &mut Pcg64Mcg, path: &Path, corruption: Corruption) -> String {
     let bytes = fs::read(path).unwrap();
     let used = used_len(&bytes).max(1);
     let at = random_below(rng, used);
     let file = OpenOptions::new().write(true).open(path).unwrap();
-    match damage {
-        Damage::BitFlip => {
+    match corruption {
+        Corruption::BitFlip => {
             file.write_all_at(&[bytes[at] ^ (1 << random_below(rng, 8))], at as u64)
                 .unwrap();
         }
-        Damage::ZeroPage => {
+        Corruption::ZeroPage => {
             let start = at / 512 * 512;
             let end = (start + 512).min(bytes.len());
             file.write_all_at(&vec![0; end - start], start as u64)
                 .unwrap();
         }
-        Damage::Truncate => file.set_len(at as u64).unwrap(),
-        Damage::Garbage => {
+        Corruption::Truncate => file.set_len(at as u64).unwrap(),
+        Corruption::Garbage => {
             let garbage: Vec<u8> = (0..64).map(|_| rng.next_u64().to_le_bytes()[0]).collect();
             file.write_all_at(&garbage, at as u64).unwrap();
         }
     }
-    format!("{damage:?} at {at} of {used} in {}", path.display())
+    format!("{corruption:?} at {at} of {used} in {}", path.display())
 }
 
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,7 +180,7 @@ struct RecoveryReport {
     quarantined: bool,
     trimmed: bool,
     unreadable: usize,
-    rotten: usize,
+    corrupt: usize,
     lost: usize,
 }
 
@@ -196,7 +196,7 @@ fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) ->
     for (key, version) in acknowledged {
         match engine.get(Table::Objects, &key.to_be_bytes()) {
             Ok(Some(value)) if value == checksummed_value(*key, *version) => {}
-            Ok(Some(value)) if !is_intact(*key, &value) => report.rotten += 1,
+            Ok(Some(value)) if !is_intact(*key, &value) => report.corrupt += 1,
             Ok(Some(_) | None) => report.lost += 1,
             Err(_) => report.unreadable += 1,
         }
@@ -249,14 +249,14 @@ fn no_damage_to_the_journal_loses_anything_silently() {
     let mut rng = Pcg64Mcg::new(7);
     for round in 0..48 {
         let copy = copy_as_if_killed(dir.path());
-        let damage = [
-            Damage::BitFlip,
-            Damage::ZeroPage,
-            Damage::Truncate,
-            Damage::Garbage,
+        let corruption = [
+            Corruption::BitFlip,
+            Corruption::ZeroPage,
+            Corruption::Truncate,
+            Corruption::Garbage,
         ][round % 4];
         let journals = files(copy.path(), &is_journal);
-        let scenario = inject(&mut rng, journals.last().unwrap(), damage);
+        let scenario = inject(&mut rng, journals.last().unwrap(), corruption);
         let report = reopen_and_check(copy.path(), &acknowledged, &scenario);
         let everything = acknowledged.len();
         assert!(
@@ -277,18 +277,18 @@ fn no_damage_to_tables_loses_anything_silently() {
     let mut rng = Pcg64Mcg::new(11);
     for round in 0..48 {
         let copy = copy_as_if_killed(dir.path());
-        let damage = [
-            Damage::BitFlip,
-            Damage::ZeroPage,
-            Damage::Truncate,
-            Damage::Garbage,
+        let corruption = [
+            Corruption::BitFlip,
+            Corruption::ZeroPage,
+            Corruption::Truncate,
+            Corruption::Garbage,
         ][round % 4];
         let engine = copy.path().join("engine");
         let candidates = files(&engine, &|path| {
             !is_journal(path) && !path.ends_with("lock")
         });
         let victim = &candidates[random_below(&mut rng, candidates.len())];
-        let scenario = inject(&mut rng, victim, damage);
+        let scenario = inject(&mut rng, victim, corruption);
         reopen_and_check(copy.path(), &acknowledged, &scenario);
     }
     drop(engine);

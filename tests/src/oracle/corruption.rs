@@ -28,7 +28,7 @@ use crate::{
 const NOT_REPAIRED: u64 = u64::MAX;
 
 #[derive(Clone, Debug)]
-struct DamagedRecord {
+struct CorruptRecord {
     /// What the fault left on the disk.
     corrupt_bytes: Option<Bytes>,
     /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
@@ -38,8 +38,8 @@ struct DamagedRecord {
 
 /// The damage that one node's disk has suffered. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Damage {
-    records: BTreeMap<RecordKey, DamagedRecord>,
+pub(crate) struct CorruptionLog {
+    records: BTreeMap<RecordKey, CorruptRecord>,
     /// The ranges of lost blocks, each with the time of its repair.
     gaps: Vec<(Gap, u64)>,
     pub(super) lost_records: Vec<LostRecord>,
@@ -51,7 +51,7 @@ pub(crate) struct Damage {
     has_stale_tree: bool,
 }
 
-impl Damage {
+impl CorruptionLog {
     /// Returns whether the node was without a complete data directory at any time from `since` on.
     pub(crate) fn affects_directory(&self, since: u64) -> bool {
         self.rebuilt_at >= Some(since)
@@ -84,19 +84,19 @@ impl Damage {
 
 impl World {
     /// Tells the oracles that a fault has just changed or removed a node's copy of a record.
-    pub fn record_damage(&mut self, node: usize, key: RecordKey) {
+    pub fn record_corruption(&mut self, node: usize, key: RecordKey) {
         self.record_lost_copy(node, key, false);
     }
 
     /// Tells the oracles that a node has just lost a block. `stored` lists the records that it had before.
     pub(crate) fn record_gap(&mut self, node: usize, gap: Gap, stored: Vec<RecordKey>) {
-        self.damages[node].gaps.push((gap, NOT_REPAIRED));
+        self.corruptions[node].gaps.push((gap, NOT_REPAIRED));
         // Absent keys become unreadable too.
         let keys = stored.into_iter().chain(self.layout.record_keys.clone());
         let keys: BTreeSet<RecordKey> = keys.filter(|key| contains(gap, key)).collect();
         for key in keys {
             if key.bucket != self.layout.bucket {
-                self.strong.harmed.insert(node);
+                self.strong.corrupt_nodes.insert(node);
             }
             self.record_lost_copy(node, key.clone(), true);
             self.expect_refill(node, key);
@@ -107,7 +107,7 @@ impl World {
     /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
     fn has_uncovered_gap(&self, node: usize) -> bool {
         self.processes[node].disk.gaps().into_iter().any(|gap| {
-            let mut lost = self.damages.iter().flat_map(|damage| &damage.gaps);
+            let mut lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
             lost.any(|(block, _)| overlap(gap, *block))
                 && gap
                     .bucket
@@ -117,8 +117,8 @@ impl World {
 
     /// Treats a gap that a node has inherited like one of its own disk, as far as its Merkle trees go.
     pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
-        if !self.damages[node].has_stale_tree && self.has_uncovered_gap(node) {
-            self.damages[node].has_stale_tree = true;
+        if !self.corruptions[node].has_stale_tree && self.has_uncovered_gap(node) {
+            self.corruptions[node].has_stale_tree = true;
         }
     }
 
@@ -129,35 +129,35 @@ impl World {
             .find(|(_, known)| **known == key)
         {
             self.causality.forget(node, number);
-            self.read_oracle.damaged(number, self.now);
+            self.read_oracle.record_corruption(number, self.now);
         }
-        let record = DamagedRecord {
+        let record = CorruptRecord {
             corrupt_bytes: self.processes[node]
                 .disk
                 .synced(Table::Objects, &key.store_key()),
             was_in_gap,
             repaired_at: NOT_REPAIRED,
         };
-        self.damages[node].records.insert(key, record);
-        self.damages[node].has_stale_tree = true;
+        self.corruptions[node].records.insert(key, record);
+        self.corruptions[node].has_stale_tree = true;
     }
 
     /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
     fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
-        self.damages[node].lost_records.retain(|lost| !matches(&lost.key));
-        let lost = self.damages.iter_mut().flat_map(|damage| &mut damage.lost_records);
+        self.corruptions[node].lost_records.retain(|lost| !matches(&lost.key));
+        let lost = self.corruptions.iter_mut().flat_map(|corruption| &mut corruption.lost_records);
         for lost in lost.filter(|lost| matches(&lost.key)) {
             lost.copies.retain(|(holder, _)| *holder != node);
         }
     }
 
     /// Tells the oracles that a node's data directory is incomplete until the node has been rebuilt.
-    pub(crate) fn record_directory_damage(&mut self, node: usize) {
-        self.damages[node].rebuilt_at = Some(NOT_REPAIRED);
+    pub(crate) fn record_directory_corruption(&mut self, node: usize) {
+        self.corruptions[node].rebuilt_at = Some(NOT_REPAIRED);
         self.forget_refills(node, |_| true);
         for (key, names) in (0..).zip(&self.layout.owner_names) {
             if names.contains(&self.processes[node].name) {
-                self.read_oracle.damaged(key, self.now);
+                self.read_oracle.record_corruption(key, self.now);
             }
         }
     }
@@ -165,23 +165,23 @@ impl World {
     /// Ends the damage that nodes have repaired.
     pub(super) fn record_repairs(&mut self) {
         let now = self.now;
-        for (process, damage) in self.processes.iter().zip(&mut self.damages) {
+        for (process, corruption) in self.processes.iter().zip(&mut self.corruptions) {
             let Some(machine) = &process.machine else {
                 continue;
             };
             let disk = &process.disk;
             // A joining node is rebuilt only after its ring change, and a lying disk goes unnoticed.
-            if damage.rebuilt_at == Some(NOT_REPAIRED)
+            if corruption.rebuilt_at == Some(NOT_REPAIRED)
                 && self.rings.is_stable()
                 && !self.options.dir_faults.lying_disk
                 && machine.view().config().epoch == self.rings.newest().epoch
                 && machine.view().is_authoritative()
                 && disk.synced(Table::Meta, META_QUARANTINE_KEY).is_none()
             {
-                damage.rebuilt_at = Some(now);
+                corruption.rebuilt_at = Some(now);
             }
             let open = disk.gaps();
-            for (gap, repaired_at) in damage.gaps.iter_mut().filter(|(_, at)| *at == NOT_REPAIRED) {
+            for (gap, repaired_at) in corruption.gaps.iter_mut().filter(|(_, at)| *at == NOT_REPAIRED) {
                 if open.iter().any(|other| overlap(*gap, *other)) {
                     continue;
                 }
@@ -191,65 +191,65 @@ impl World {
                     if let Some(key) = RecordKey::parse(&key).filter(|key| contains(*gap, key))
                         && format::decode(&key, &bytes).is_ok_and(|record| record.suspect)
                     {
-                        let record = DamagedRecord {
+                        let record = CorruptRecord {
                             corrupt_bytes: Some(bytes),
                             was_in_gap: true,
                             repaired_at: NOT_REPAIRED,
                         };
-                        damage.records.insert(key, record);
+                        corruption.records.insert(key, record);
                     }
                 }
             }
-            for (key, record) in damage
+            for (key, record) in corruption
                 .records
                 .iter_mut()
                 .filter(|(_, it)| it.repaired_at == NOT_REPAIRED)
             {
                 let stored = disk.synced(Table::Objects, &key.store_key());
-                let is_sound =
+                let is_intact =
                     |bytes: &Bytes| format::decode(key, bytes).is_ok_and(|it| !it.suspect);
                 if (record.was_in_gap || stored != record.corrupt_bytes)
-                    && stored.as_ref().is_none_or(is_sound)
+                    && stored.as_ref().is_none_or(is_intact)
                     && !open.iter().any(|gap| contains(*gap, key))
                 {
                     record.repaired_at = now;
                 }
             }
-            if damage.has_stale_tree
+            if corruption.has_stale_tree
                 && open.is_empty()
-                && !damage.affects_record(now, |_| true)
+                && !corruption.affects_record(now, |_| true)
                 && machine.view().is_tree_ready()
                 && merkle::check_against_store(process, now).is_ok()
                 && merkle::check_stored_tree(process, now).is_ok()
             {
-                damage.has_stale_tree = false;
+                corruption.has_stale_tree = false;
             }
         }
     }
 
     /// Returns whether a node is alive, and its copy of a record, or its lack of one, can be trusted.
     pub(crate) fn is_intact(&self, node: usize, key: &RecordKey) -> bool {
-        let damage = self.damages[node].records.get(key);
-        damage.is_none_or(|record| record.repaired_at != NOT_REPAIRED)
+        let corruption = self.corruptions[node].records.get(key);
+        corruption.is_none_or(|record| record.repaired_at != NOT_REPAIRED)
             && !self.node_loss.dead.contains(&node)
             && !self.is_in_gap(node, key)
             && self.copy_on(node, key).is_none_or(|record| !record.suspect)
     }
 
     /// Returns whether a node's copy of a plain key was damaged at any time from `since` on.
-    pub(crate) fn is_damaged(&self, node: usize, key: u32, since: u64) -> bool {
-        let damage = &self.damages[node];
-        let record = damage.records.get(&self.layout.record_keys[index_of(key)]);
-        damage.affects_directory(since) || record.is_some_and(|record| since <= record.repaired_at)
+    pub(crate) fn is_corrupt(&self, node: usize, key: u32, since: u64) -> bool {
+        let corruption = &self.corruptions[node];
+        let record = corruption.records.get(&self.layout.record_keys[index_of(key)]);
+        corruption.affects_directory(since) || record.is_some_and(|record| since <= record.repaired_at)
     }
 
     /// Returns whether a node's Merkle trees may still include a damaged copy of a plain key that it no
     /// longer owns.
-    pub(crate) fn has_damage_as_former_owner(&self, node: usize) -> bool {
-        let damage = &self.damages[node];
+    pub(crate) fn has_corruption_as_former_owner(&self, node: usize) -> bool {
+        let corruption = &self.corruptions[node];
         let mut keys = self.layout.record_keys.iter().zip(&self.layout.owners);
-        damage.has_stale_tree
-            && keys.any(|(key, owners)| damage.records.contains_key(key) && !owners.contains(&node))
+        corruption.has_stale_tree
+            && keys.any(|(key, owners)| corruption.records.contains_key(key) && !owners.contains(&node))
     }
 
     /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
@@ -261,7 +261,7 @@ impl World {
         since: u64,
     ) -> bool {
         excuse_if(
-            self.is_damaged(node, key, since),
+            self.is_corrupt(node, key, since),
             guarantee,
             "a copy was damaged",
         )
@@ -271,7 +271,7 @@ impl World {
     /// counts only if it contained that write.
     pub(super) fn excuses_acknowledged_copy(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let had_hint = self.damages[node].hints.iter().any(|(key, vector)| {
+        let had_hint = self.corruptions[node].hints.iter().any(|(key, vector)| {
             *key == self.layout.record_keys[index_of(op.key)]
                 && op.dots.iter().any(|dot| vector.covers(*dot))
         });
@@ -294,8 +294,8 @@ impl World {
 
     /// Returns whether damage explains why a node's Merkle trees differ from its records.
     pub(super) fn excuses_tree(&self, node: usize) -> bool {
-        let damage = &self.damages[node];
-        let applies = damage.has_stale_tree || damage.affects_directory(self.now);
+        let corruption = &self.corruptions[node];
+        let applies = corruption.has_stale_tree || corruption.affects_directory(self.now);
         excuse_if(applies, merkle::GUARANTEE, "the disk was damaged")
     }
 
@@ -307,8 +307,8 @@ impl World {
         node: usize,
         matches: impl Fn(&RecordKey) -> bool,
     ) -> bool {
-        let damage = &self.damages[node];
-        let applies = damage.affects_record(0, matches) || damage.affects_directory(self.now);
+        let corruption = &self.corruptions[node];
+        let applies = corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
         excuse_if(applies, guarantee, "the disk was damaged")
     }
 
@@ -316,7 +316,7 @@ impl World {
     /// The request was sent in `epoch`.
     pub(super) fn excuses_swap(&self, node: usize, request: &Request, epoch: u64) -> bool {
         let since = self.rings.adopted_at(epoch);
-        let is_lost = |node: &usize| self.damages[*node].affects_directory(since);
+        let is_lost = |node: &usize| self.corruptions[*node].affects_directory(since);
         // A restored node follows its old configuration until it is told, and may be a whole quorum.
         let needs_one = matches!(request, Request::Put(_))
             || self
