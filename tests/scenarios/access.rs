@@ -5,8 +5,8 @@ use quorate_core::{
     storage::Table,
 };
 use quorate_ring::Phase;
-use quorate_sim::story::{
-    Story,
+use quorate_sim::test_cluster::{
+    TestCluster,
     admin::{NodeChange, commit},
 };
 use quorate_wire::{
@@ -29,24 +29,24 @@ fn revoke_request(user: &str) -> Request {
 }
 
 /// Returns the nodes that have not confirmed.
-fn revoke(story: &mut Story, node: usize, user: &str) -> Result<Vec<String>, ErrorCode> {
-    match story.request(node, revoke_request(user), TIMEOUT_MS) {
+fn revoke(cluster: &mut TestCluster, node: usize, user: &str) -> Result<Vec<String>, ErrorCode> {
+    match cluster.request(node, revoke_request(user), TIMEOUT_MS) {
         Some(Response::Access(reply)) => Ok(reply.unconfirmed),
         Some(Response::Error(error)) => Err(error.code),
         other => panic!("{other:?}"),
     }
 }
 
-fn wait_for(story: &mut Story, is_reached: impl Fn(&Story) -> bool) {
+fn wait_for(cluster: &mut TestCluster, is_reached: impl Fn(&TestCluster) -> bool) {
     let reached = (0..600_000).any(|_| {
-        story.wait(1);
-        is_reached(story)
+        cluster.wait(1);
+        is_reached(cluster)
     });
     assert!(reached);
 }
 
-fn revoked_users(story: &Story, node: usize) -> Vec<String> {
-    let machine = story.world.processes[node]
+fn revoked_users(cluster: &TestCluster, node: usize) -> Vec<String> {
+    let machine = cluster.world.processes[node]
         .machine
         .as_ref()
         .expect("the node runs");
@@ -62,81 +62,81 @@ fn revoked_users(story: &Story, node: usize) -> Vec<String> {
 
 #[test]
 fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
-    let mut story = with_long_timeouts(590, 0);
-    story.world.crash(3, None);
-    story.world.isolate(4);
-    assert_eq!(revoke(&mut story, 0, "ann").unwrap(), ["n4", "n5"]);
-    assert_eq!(revoked_users(&story, 2), ["ann"]);
-    story.wait(60_000);
-    assert_eq!(revoke(&mut story, 4, "bob"), Err(ErrorCode::Unavailable));
-    story.world.crash(2, None);
-    story.world.start(2);
+    let mut cluster = with_long_timeouts(590, 0);
+    cluster.world.crash(3, None);
+    cluster.world.isolate(4);
+    assert_eq!(revoke(&mut cluster, 0, "ann").unwrap(), ["n4", "n5"]);
+    assert_eq!(revoked_users(&cluster, 2), ["ann"]);
+    cluster.wait(60_000);
+    assert_eq!(revoke(&mut cluster, 4, "bob"), Err(ErrorCode::Unavailable));
+    cluster.world.crash(2, None);
+    cluster.world.start(2);
     assert_eq!(
-        revoked_users(&story, 2),
+        revoked_users(&cluster, 2),
         ["ann"],
         "it is known before any message arrives"
     );
-    story.world.network.restore_links();
-    story.world.start(3);
-    story.wait(20_000);
+    cluster.world.network.restore_links();
+    cluster.world.start(3);
+    cluster.wait(20_000);
     for node in 0..5 {
-        assert_eq!(revoked_users(&story, node), ["ann"]);
+        assert_eq!(revoked_users(&cluster, node), ["ann"]);
     }
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
-        let mut story = with_long_timeouts(seed, 1);
-        let (written, _) = story.put(0, 0, None);
-        let digest = story.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
-        story.start_ring(0, commit(&digest));
-        wait_for(&mut story, |story| story.config().phase == phase);
+        let mut cluster = with_long_timeouts(seed, 1);
+        let (written, _) = cluster.put(0, 0, None);
+        let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
+        cluster.start_ring(0, commit(&digest));
+        wait_for(&mut cluster, |cluster| cluster.config().phase == phase);
         // The ring change cannot go on without this node.
-        story.world.isolate(5);
-        let first = story.start_admin(1, revoke_request("ann"), TIMEOUT_MS);
-        assert_eq!(revoke(&mut story, 2, "bob").unwrap(), ["n6"]);
-        story.await_result(first);
-        assert_eq!(story.config().phase, phase);
-        story.world.network.restore_links();
-        story.wait_until_settled();
+        cluster.world.isolate(5);
+        let first = cluster.start_admin(1, revoke_request("ann"), TIMEOUT_MS);
+        assert_eq!(revoke(&mut cluster, 2, "bob").unwrap(), ["n6"]);
+        cluster.await_result(first);
+        assert_eq!(cluster.config().phase, phase);
+        cluster.world.network.restore_links();
+        cluster.wait_until_settled();
         for node in 0..6 {
-            assert_eq!(revoked_users(&story, node), ["ann", "bob"]);
+            assert_eq!(revoked_users(&cluster, node), ["ann", "bob"]);
         }
-        assert_eq!(story.get(5, 0, 3).ops(), [written]);
-        story.end();
+        assert_eq!(cluster.get(5, 0, 3).ops(), [written]);
+        cluster.finish();
     }
 }
 
 /// The survivor has voted for the second revocation, and has not heard that it was chosen.
 #[test]
 fn a_forced_commit_keeps_the_revocations() {
-    let mut story = with_long_timeouts(597, 0);
-    story.wait(20_000);
-    revoke(&mut story, 0, "ann").unwrap();
-    story.world.crash(3, None);
-    story.world.crash(4, None);
+    let mut cluster = with_long_timeouts(597, 0);
+    cluster.wait(20_000);
+    revoke(&mut cluster, 0, "ann").unwrap();
+    cluster.world.crash(3, None);
+    cluster.world.crash(4, None);
     // On slow links, the votes are on their way for longer than one step of `wait_for`.
-    story.world.network.slow_down(Some(2), 50);
-    story.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
-    wait_for(&mut story, |story| has_voted_to_revoke(story, 2, b"bob"));
-    story.world.crash(0, None);
-    story.world.crash(1, None);
-    story.world.network.slow_down(None, 1);
-    story.wait(60_000);
-    assert_eq!(revoked_users(&story, 2), ["ann"]);
-    let digest = story.stage(2, &[0, 1, 3, 4].map(|node| (NodeChange::Remove, node)));
+    cluster.world.network.slow_down(Some(2), 50);
+    cluster.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
+    wait_for(&mut cluster, |cluster| has_voted_to_revoke(cluster, 2, b"bob"));
+    cluster.world.crash(0, None);
+    cluster.world.crash(1, None);
+    cluster.world.network.slow_down(None, 1);
+    cluster.wait(60_000);
+    assert_eq!(revoked_users(&cluster, 2), ["ann"]);
+    let digest = cluster.stage(2, &[0, 1, 3, 4].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
-    story
+    cluster
         .ring_request(2, RingRequest::Commit { digest, force })
         .expect("it needs no majority");
-    assert_eq!(revoked_users(&story, 2), ["ann", "bob"]);
+    assert_eq!(revoked_users(&cluster, 2), ["ann", "bob"]);
 }
 
-fn has_voted_to_revoke(story: &Story, node: usize, user: &[u8]) -> bool {
-    let vote = story.world.processes[node]
+fn has_voted_to_revoke(cluster: &TestCluster, node: usize, user: &[u8]) -> bool {
+    let vote = cluster.world.processes[node]
         .disk
         .synced(Table::Meta, b"decree-vote");
     vote.is_some_and(|vote| vote.windows(user.len()).any(|part| part == user))

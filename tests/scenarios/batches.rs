@@ -3,27 +3,27 @@
 use quorate_sim::{
     Options,
     clients::history::OpIndex,
-    story::{RequestResult, Story},
+    test_cluster::{RequestResult, TestCluster},
 };
 use quorate_wire::{Condition, ErrorCode};
 
 const KEYS: u32 = 60;
 
 /// Returns three nodes, and an unsent conditional put for each key.
-fn cluster_and_puts(seed: u64) -> (Story, Vec<OpIndex>) {
+fn cluster_and_puts(seed: u64) -> (TestCluster, Vec<OpIndex>) {
     let mut options = Options::fault_free(seed);
     options.nodes = 3;
     options.workload.keys = KEYS as usize;
     options.workload.batch_max = KEYS as usize;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     let puts = (0..KEYS)
-        .map(|key| story.prepare_write(key, false, None, Condition::IfAbsent))
+        .map(|key| cluster.prepare_write(key, false, None, Condition::IfAbsent))
         .collect();
-    (story, puts)
+    (cluster, puts)
 }
 
-fn start_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
-    let world = &mut story.world;
+fn start_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<u64> {
+    let world = &mut cluster.world;
     let attempts: Vec<_> = puts
         .iter()
         .map(|op| world.workload.write(0, *op, &mut world.history))
@@ -33,74 +33,74 @@ fn start_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<u64> {
     serials
 }
 
-fn send_batch(story: &mut Story, node: usize, puts: &[OpIndex]) -> Vec<RequestResult> {
-    let serials = start_batch(story, node, puts);
+fn send_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<RequestResult> {
+    let serials = start_batch(cluster, node, puts);
     serials
         .into_iter()
-        .map(|serial| story.await_result(serial))
+        .map(|serial| cluster.await_result(serial))
         .collect()
 }
 
 #[test]
 fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
-    let (mut story, puts) = cluster_and_puts(1);
-    story.put(1, 7, None);
-    story.wait(100);
-    let before = story.world.batches.frames;
-    for (key, response) in send_batch(&mut story, 0, &puts).iter().enumerate() {
+    let (mut cluster, puts) = cluster_and_puts(1);
+    cluster.put(1, 7, None);
+    cluster.wait(100);
+    let before = cluster.world.batches.frames;
+    for (key, response) in send_batch(&mut cluster, 0, &puts).iter().enumerate() {
         assert_eq!(response.code(), (key == 7).then_some(ErrorCode::Conflict));
     }
-    let frames = story.world.batches.frames - before;
+    let frames = cluster.world.batches.frames - before;
     assert!(frames <= 20, "{frames} frames; a single put takes six");
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
     for ms in 1..5 {
-        let (mut story, puts) = cluster_and_puts(ms);
-        start_batch(&mut story, 0, &puts);
-        story.wait(ms);
-        story.world.crash(0, None);
-        story.wait(3_000);
-        for (response, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
+        let (mut cluster, puts) = cluster_and_puts(ms);
+        start_batch(&mut cluster, 0, &puts);
+        cluster.wait(ms);
+        cluster.world.crash(0, None);
+        cluster.wait(3_000);
+        for (response, put) in send_batch(&mut cluster, 1, &puts).iter().zip(&puts) {
             assert_eq!(response.ops(), [*put]);
         }
-        story.world.start(0);
-        story.end();
+        cluster.world.start(0);
+        cluster.finish();
     }
 }
 
 #[test]
 fn a_key_that_was_just_found_absent_is_written_without_another_read() {
-    let (mut story, _) = cluster_and_puts(2);
-    assert_eq!(story.get(0, 0, 3).ops(), []);
-    (0..3).for_each(|node| story.world.hang_reads(node));
-    let (put, response) = story.put(0, 0, None);
+    let (mut cluster, _) = cluster_and_puts(2);
+    assert_eq!(cluster.get(0, 0, 3).ops(), []);
+    (0..3).for_each(|node| cluster.world.hang_reads(node));
+    let (put, response) = cluster.put(0, 0, None);
     assert_eq!(response.ops(), [put]);
-    (0..3).for_each(|node| story.world.resume_reads(node));
-    story.end();
+    (0..3).for_each(|node| cluster.world.resume_reads(node));
+    cluster.finish();
 }
 
 #[test]
 fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key_once() {
     for ms in [2, 4, 50] {
-        let (mut story, puts) = cluster_and_puts(ms);
-        let world = &mut story.world;
+        let (mut cluster, puts) = cluster_and_puts(ms);
+        let world = &mut cluster.world;
         let attempts = puts
             .iter()
             .map(|op| world.workload.write(0, *op, &mut world.history))
             .collect();
         world.send_page(0, attempts);
-        story.wait(ms);
-        story.world.crash(0, None);
-        assert!(ms < 50 || (0..KEYS).all(|key| story.world.record(1, key).is_some()));
-        story.wait(3_000);
-        for (response, put) in send_batch(&mut story, 1, &puts).iter().zip(&puts) {
+        cluster.wait(ms);
+        cluster.world.crash(0, None);
+        assert!(ms < 50 || (0..KEYS).all(|key| cluster.world.record(1, key).is_some()));
+        cluster.wait(3_000);
+        for (response, put) in send_batch(&mut cluster, 1, &puts).iter().zip(&puts) {
             assert_eq!(response.ops(), [*put]);
         }
-        story.world.start(0);
-        story.end();
+        cluster.world.start(0);
+        cluster.finish();
     }
 }

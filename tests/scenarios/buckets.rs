@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_ring::{Phase, Target};
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::disk::Disk,
@@ -20,11 +20,11 @@ use quorate_wire::{
 type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Returns a cluster of five members and `spare` further nodes, whose clients have a long timeout.
-pub(crate) fn with_long_timeouts(seed: u64, spare: usize) -> Story {
+pub(crate) fn with_long_timeouts(seed: u64, spare: usize) -> TestCluster {
     let mut options = Options::fault_free(seed);
     options.spare = spare;
     options.workload.timeout = Duration::from_secs(10);
-    Story::with(options)
+    TestCluster::with_options(options)
 }
 
 fn error_code(result: &BucketResult) -> Option<ErrorCode> {
@@ -47,14 +47,14 @@ fn create(name: &str, n: u8) -> BucketRequest {
 }
 
 /// Returns what a node reports about a bucket.
-fn show_bucket(story: &mut Story, node: usize, name: &str) -> BucketResult {
-    let serial = story.start_bucket(
+fn show_bucket(cluster: &mut TestCluster, node: usize, name: &str) -> BucketResult {
+    let serial = cluster.start_bucket(
         node,
         BucketRequest::Show {
             name: name.to_owned(),
         },
     );
-    story.await_bucket(serial)
+    cluster.await_bucket(serial)
 }
 
 /// Two clients create one bucket at once, with different settings.
@@ -63,9 +63,9 @@ fn show_bucket(story: &mut Story, node: usize, name: &str) -> BucketResult {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
-        let mut story = with_long_timeouts(370 + seed, 0);
-        let pending = [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, create("b", n)));
-        let result = pending.map(|serial| story.await_bucket(serial));
+        let mut cluster = with_long_timeouts(370 + seed, 0);
+        let pending = [(0, 1), (3, 3)].map(|(node, n)| cluster.start_bucket(node, create("b", n)));
+        let result = pending.map(|serial| cluster.await_bucket(serial));
         let codes = result.each_ref().map(error_code);
         assert!(
             [
@@ -77,7 +77,7 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
         );
         let won = result.iter().find_map(replica_count);
         for node in 0..5 {
-            let there = show_bucket(&mut story, node, "b");
+            let there = show_bucket(&mut cluster, node, "b");
             assert_eq!(
                 replica_count(&there),
                 won,
@@ -85,7 +85,7 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
                 node + 1
             );
         }
-        story.end();
+        cluster.finish();
     }
 }
 
@@ -93,18 +93,18 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
 /// minority learns of it afterwards.
 #[test]
 fn a_bucket_is_made_by_the_side_with_the_majority_only() {
-    let mut story = with_long_timeouts(376, 0);
+    let mut cluster = with_long_timeouts(376, 0);
     for (minority, majority) in [3, 4]
         .iter()
         .flat_map(|minority| [0, 1, 2].map(|majority| (*minority, majority)))
     {
-        story.world.network.set_cut(minority, majority, true);
-        story.world.network.set_cut(majority, minority, true);
+        cluster.world.network.set_cut(minority, majority, true);
+        cluster.world.network.set_cut(majority, minority, true);
     }
-    let minority = story.start_bucket(3, create("b", 1));
-    let majority = story.start_bucket(0, create("b", 3));
-    let minority = story.await_bucket(minority);
-    let majority = story.await_bucket(majority);
+    let minority = cluster.start_bucket(3, create("b", 1));
+    let majority = cluster.start_bucket(0, create("b", 3));
+    let minority = cluster.await_bucket(minority);
+    let majority = cluster.await_bucket(majority);
     assert!(
         matches!(
             error_code(&minority),
@@ -112,10 +112,10 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         ),
         "{minority:?}"
     );
-    story.wait(20_000);
+    cluster.wait(20_000);
     // By now the majority knows that the others are down.
-    let again = story.start_bucket(0, create("b", 2));
-    let again = story.await_bucket(again);
+    let again = cluster.start_bucket(0, create("b", 2));
+    let again = cluster.await_bucket(again);
     assert!(
         majority.is_ok() || error_code(&again) == Some(ErrorCode::Conflict),
         "{majority:?} {again:?}"
@@ -134,46 +134,46 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         ),
         (create("default", 1), ErrorCode::Conflict),
     ] {
-        let rejected = story.start_bucket(4, change);
-        assert_eq!(error_code(&story.await_bucket(rejected)), Some(expected));
+        let rejected = cluster.start_bucket(4, change);
+        assert_eq!(error_code(&cluster.await_bucket(rejected)), Some(expected));
     }
-    story.world.network.restore_links();
-    story.wait(20_000);
+    cluster.world.network.restore_links();
+    cluster.wait(20_000);
     for node in 0..5 {
         assert_eq!(
-            replica_count(&show_bucket(&mut story, node, "b")),
+            replica_count(&show_bucket(&mut cluster, node, "b")),
             Some(3),
             "n{}",
             node + 1
         );
         assert_eq!(
-            error_code(&show_bucket(&mut story, node, "c")),
+            error_code(&show_bucket(&mut cluster, node, "c")),
             Some(ErrorCode::UnknownBucket)
         );
     }
-    story.end();
+    cluster.finish();
 }
 
 /// The new bucket has more replicas than any other, so the change gets further transfers.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
-    let mut story = with_long_timeouts(378, 1);
-    let digest = story.stage(0, &[(NodeChange::Join, 5)]);
-    story.world.isolate(5);
-    story.ring_request(0, commit(&digest)).expect("it is agreed on");
-    story.wait(20_000);
-    story.fill_bucket(2, "b", 5, 20);
-    assert_eq!(story.config().phase, Phase::Moving);
+    let mut cluster = with_long_timeouts(378, 1);
+    let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
+    cluster.world.isolate(5);
+    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster.wait(20_000);
+    cluster.fill_bucket(2, "b", 5, 20);
+    assert_eq!(cluster.config().phase, Phase::Moving);
     let quorum = BucketOptions {
         w: Some(1),
         ..BucketOptions::default()
     };
-    let pending = story.start_bucket(2, BucketChange::Set(quorum).for_bucket("default"));
-    let result = story.await_bucket(pending);
+    let pending = cluster.start_bucket(2, BucketChange::Set(quorum).for_bucket("default"));
+    let result = cluster.await_bucket(pending);
     assert_eq!(error_code(&result), Some(ErrorCode::Conflict), "{result:?}");
-    story.world.network.restore_links();
-    story.wait_until_settled();
+    cluster.world.network.restore_links();
+    cluster.wait_until_settled();
     for key in 0..20 {
         let get = quorate_wire::GetRequest {
             bucket: "b".to_owned(),
@@ -181,16 +181,16 @@ fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
             timeout_ms: 5_000,
             ..Default::default()
         };
-        let got = story.request(5, quorate_wire::Request::Get(get), 5_000);
+        let got = cluster.request(5, quorate_wire::Request::Get(get), 5_000);
         let is_found =
             matches!(&got, Some(quorate_wire::Response::Got(got)) if got.siblings.len() == 1);
         assert!(is_found, "{got:?}");
     }
-    story.end();
+    cluster.finish();
 }
 
 /// Drops "junk" and changes the TTL and a limit of "logs" during a stalled ring change, which then ends.
-fn change_buckets_while_moving(story: &mut Story) {
+fn change_buckets_while_moving(cluster: &mut TestCluster) {
     let options = BucketOptions {
         ttl_ms: Some(3_600_000),
         value_bytes_max: Some(1_000),
@@ -202,18 +202,18 @@ fn change_buckets_while_moving(story: &mut Story) {
         BucketChange::Drop.for_bucket("junk"),
         BucketChange::Set(options).for_bucket("logs"),
     ] {
-        let pending = story.start_bucket(0, change);
-        story
+        let pending = cluster.start_bucket(0, change);
+        cluster
             .await_bucket(pending)
             .expect("it does not wait for the ring");
     }
-    story.wait(5_000);
-    assert_eq!(story.config().phase, Phase::Moving);
-    let disks = story.world.processes.iter().map(|process| &process.disk);
+    cluster.wait(5_000);
+    assert_eq!(cluster.config().phase, Phase::Moving);
+    let disks = cluster.world.processes.iter().map(|process| &process.disk);
     assert_eq!(disks.filter_map(Disk::objects).flatten().count(), 0);
-    story.world.network.restore_links();
-    story.wait_until_settled();
-    let logs = show_bucket(story, 1, "logs").expect("it exists");
+    cluster.world.network.restore_links();
+    cluster.wait_until_settled();
+    let logs = show_bucket(cluster, 1, "logs").expect("it exists");
     assert_eq!((logs.ttl_ms, logs.value_bytes_max), (3_600_000, 1_000));
 }
 
@@ -221,31 +221,31 @@ fn change_buckets_while_moving(story: &mut Story) {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_stalled() {
     for n in [3, 5] {
-        let mut story = with_long_timeouts(379, 1);
-        story.fill_bucket(0, "junk", 2, 20);
-        let pending = story.start_bucket(0, create("logs", 3));
-        story.await_bucket(pending).expect("the ring is stable");
+        let mut cluster = with_long_timeouts(379, 1);
+        cluster.fill_bucket(0, "junk", 2, 20);
+        let pending = cluster.start_bucket(0, create("logs", 3));
+        cluster.await_bucket(pending).expect("the ring is stable");
         if n != 3 {
             for name in ["junk", "logs"].map(str::to_owned) {
                 let target = Target::Replicas(n);
                 let stage = RingRequest::Stage(StagedChange::Bucket { name, target });
-                story.ring_request(0, stage).expect("it is staged");
+                cluster.ring_request(0, stage).expect("it is staged");
             }
         }
-        let digest = story.stage(0, &[(NodeChange::Join, 5)]);
-        story.world.network.set_cut(5, 2, true);
-        story.wait(3_000);
-        story.ring_request(0, commit(&digest)).expect("it is agreed on");
+        let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
+        cluster.world.network.set_cut(5, 2, true);
+        cluster.wait(3_000);
+        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
         // At first, the new node may only be reconnecting.
         for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
-            story.wait(ms);
-            let status = story.ring_request(0, RingRequest::Transfers).expect("a status");
+            cluster.wait(ms);
+            let status = cluster.ring_request(0, RingRequest::Transfers).expect("a status");
             let joiner = status.transfers.iter().find(|row| row.node == "n6");
             assert_eq!(joiner.expect("a row").unreachable_source.as_deref(), blamed);
         }
-        change_buckets_while_moving(&mut story);
-        assert_eq!(replica_count(&show_bucket(&mut story, 5, "logs")), Some(n));
-        story.end();
+        change_buckets_while_moving(&mut cluster);
+        assert_eq!(replica_count(&show_bucket(&mut cluster, 5, "logs")), Some(n));
+        cluster.finish();
     }
 }
 
@@ -256,23 +256,23 @@ fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_st
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
     for seed in 380..384 {
-        let mut story = with_long_timeouts(seed, 0);
-        let records = |story: &Story| {
-            let disks = story.world.processes.iter().map(|process| &process.disk);
+        let mut cluster = with_long_timeouts(seed, 0);
+        let records = |cluster: &TestCluster| {
+            let disks = cluster.world.processes.iter().map(|process| &process.disk);
             disks.filter_map(Disk::objects).flatten().count()
         };
-        story.fill_bucket(0, "gone", 3, 2_000);
-        story.wait(2_000);
-        assert_eq!(records(&story), 3 * 2_000);
-        story.world.crash(1, None);
-        story.wait(20_000);
-        let drop = story.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
-        story.await_bucket(drop).expect("n2 is known to be down");
-        story.wait(1_000);
-        story.world.start(1);
-        story.wait(30_000);
-        assert_eq!(records(&story), 0);
-        story.end();
+        cluster.fill_bucket(0, "gone", 3, 2_000);
+        cluster.wait(2_000);
+        assert_eq!(records(&cluster), 3 * 2_000);
+        cluster.world.crash(1, None);
+        cluster.wait(20_000);
+        let drop = cluster.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
+        cluster.await_bucket(drop).expect("n2 is known to be down");
+        cluster.wait(1_000);
+        cluster.world.start(1);
+        cluster.wait(30_000);
+        assert_eq!(records(&cluster), 0);
+        cluster.finish();
     }
 }
 
@@ -280,26 +280,26 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_node_that_leaves_is_not_empty_before_it_has_deleted_a_dropped_bucket() {
-    let mut story = with_long_timeouts(384, 0);
-    let records = |story: &Story| {
-        story.world.processes[4]
+    let mut cluster = with_long_timeouts(384, 0);
+    let records = |cluster: &TestCluster| {
+        cluster.world.processes[4]
             .disk
             .objects()
             .map_or(0, |all| all.len())
     };
-    story.fill_bucket(0, "gone", 3, 2_000);
-    let digest = story.stage(0, &[(NodeChange::Leave, 4)]);
-    story.ring_request(0, commit(&digest)).expect("it is agreed on");
-    while story.config().phase != Phase::Stable {
-        story.wait(1);
+    cluster.fill_bucket(0, "gone", 3, 2_000);
+    let digest = cluster.stage(0, &[(NodeChange::Leave, 4)]);
+    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    while cluster.config().phase != Phase::Stable {
+        cluster.wait(1);
     }
-    let drop = story.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
-    story.await_bucket(drop).expect("the ring is stable");
-    story.world.processes[4].disk.set_full(true);
-    assert!(records(&story) > 0);
-    story.wait(30_000);
-    story.world.processes[4].disk.set_full(false);
-    story.wait_until_settled();
-    assert_eq!(records(&story), 0);
-    story.end();
+    let drop = cluster.start_bucket(0, BucketChange::Drop.for_bucket("gone"));
+    cluster.await_bucket(drop).expect("the ring is stable");
+    cluster.world.processes[4].disk.set_full(true);
+    assert!(records(&cluster) > 0);
+    cluster.wait(30_000);
+    cluster.world.processes[4].disk.set_full(false);
+    cluster.wait_until_settled();
+    assert_eq!(records(&cluster), 0);
+    cluster.finish();
 }

@@ -1,7 +1,7 @@
 //! What clients do: forge contexts, create siblings, overload nodes, and set short deadlines.
 
 use bytes::Bytes;
-use quorate_sim::{Options, clients::history::OpIndex, story::Story};
+use quorate_sim::{Options, clients::history::OpIndex, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
@@ -9,12 +9,12 @@ const KEY: u32 = 0;
 /// A context is valid only unchanged, and only for its key.
 #[test]
 fn a_forged_context_deletes_nothing() {
-    let mut story = Story::begin(50);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
-    story.put(a, 1, None);
-    let own = story.get(a, KEY, 2).context().context;
-    let foreign = story.get(a, 1, 2).context().context;
+    let mut cluster = TestCluster::new(50);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.put(a, 1, None);
+    let own = cluster.get(a, KEY, 2).context().context;
+    let foreign = cluster.get(a, 1, 2).context().context;
     let mut changed = own.to_vec();
     changed[12] ^= 1;
     let forgeries = [
@@ -24,22 +24,22 @@ fn a_forged_context_deletes_nothing() {
         Bytes::new(),
     ];
     for forged in forgeries {
-        let op = story.prepare_write(KEY, true, None, Condition::None);
-        story.world.history.ops[op.index()].forged_context = Some(forged);
-        assert_eq!(story.send(a, op).code(), Some(ErrorCode::BadContext));
+        let op = cluster.prepare_write(KEY, true, None, Condition::None);
+        cluster.world.history.ops[op.index()].forged_context = Some(forged);
+        assert_eq!(cluster.send(a, op).code(), Some(ErrorCode::BadContext));
     }
-    assert_eq!(story.get(a, KEY, 3).ops(), [first]);
-    story.end();
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [first]);
+    cluster.finish();
 }
 
 /// Above the limit, a bucket accepts only writes that reduce the number of siblings.
 #[test]
 fn too_many_siblings_refuse_only_those_who_add_one() {
-    let mut story = Story::begin(43);
-    let a = story.owner(KEY, 0);
+    let mut cluster = TestCluster::new(43);
+    let a = cluster.owner(KEY, 0);
     let mut written: Vec<OpIndex> = Vec::new();
     let rejected = loop {
-        let (op, response) = story.put(a, KEY, None);
+        let (op, response) = cluster.put(a, KEY, None);
         match response.code() {
             None => written.push(op),
             Some(code) => break code,
@@ -47,12 +47,12 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
         assert!(written.len() < 1_000, "there is a limit");
     };
     assert_eq!(rejected, ErrorCode::TooManySiblings);
-    let all = story.get(a, KEY, 2);
+    let all = cluster.get(a, KEY, 2);
     assert_eq!(all.ops(), written, "none was dropped to make room");
-    let (merged, response) = story.put(a, KEY, Some(all.context()));
+    let (merged, response) = cluster.put(a, KEY, Some(all.context()));
     assert_eq!(response.ops(), [merged]);
-    assert_eq!(story.get(a, KEY, 3).ops(), [merged]);
-    story.end();
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [merged]);
+    cluster.finish();
 }
 
 /// A request that is refused for overload was not applied.
@@ -62,15 +62,15 @@ fn overload_is_refused_before_anything_happens() {
     options.limits.requests_max = 2;
     options.workload.retry = 0;
     options.workload.retry_after_ack = 0;
-    let mut story = Story::with(options);
-    let a = story.owner(KEY, 0);
+    let mut cluster = TestCluster::with_options(options);
+    let a = cluster.owner(KEY, 0);
     let ops: Vec<OpIndex> = (0..20)
-        .map(|_| story.prepare_write(KEY, false, None, Condition::None))
+        .map(|_| cluster.prepare_write(KEY, false, None, Condition::None))
         .collect();
-    let serials: Vec<u64> = ops.iter().map(|&op| story.start_write(a, op)).collect();
+    let serials: Vec<u64> = ops.iter().map(|&op| cluster.start_write(a, op)).collect();
     let responses: Vec<_> = serials
         .into_iter()
-        .map(|serial| story.await_result(serial))
+        .map(|serial| cluster.await_result(serial))
         .collect();
     let rejected = |code| code == Some(ErrorCode::Overloaded);
     let count = responses
@@ -78,12 +78,12 @@ fn overload_is_refused_before_anything_happens() {
         .filter(|response| rejected(response.code()))
         .count();
     assert!((1..20).contains(&count), "{count} were refused");
-    story.wait(1_000);
-    let live = story.get(a, KEY, 3).ops();
+    cluster.wait(1_000);
+    let live = cluster.get(a, KEY, 3).ops();
     for (op, response) in ops.iter().zip(&responses) {
         assert_eq!(live.contains(op), response.code().is_none(), "{op:?}");
     }
-    story.end();
+    cluster.finish();
 }
 
 /// A write with a timeout of zero gets an answer, which says "not applied" only if
@@ -92,11 +92,11 @@ fn overload_is_refused_before_anything_happens() {
 fn a_request_without_time_is_answered() {
     let mut options = Options::fault_free(47);
     options.workload.timeout = std::time::Duration::ZERO;
-    let mut story = Story::with(options);
-    let a = story.owner(KEY, 0);
-    let (op, response) = story.put(a, KEY, None);
-    story.wait(5_000);
-    let written = story.world.record(a, KEY).is_some();
+    let mut cluster = TestCluster::with_options(options);
+    let a = cluster.owner(KEY, 0);
+    let (op, response) = cluster.put(a, KEY, None);
+    cluster.wait(5_000);
+    let written = cluster.world.record(a, KEY).is_some();
     match response.code() {
         None | Some(ErrorCode::UnknownOutcome) => {}
         Some(_) => assert!(!written, "{op:?} was called not applied"),
@@ -111,22 +111,22 @@ fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
     for lww in [false, true] {
         let mut options = Options::fault_free(51);
         options.lww = lww;
-        let mut story = Story::with(options);
+        let mut cluster = TestCluster::with_options(options);
         for key in 0..20 {
-            let owners: Vec<usize> = (0..3).map(|position| story.owner(key, position)).collect();
+            let owners: Vec<usize> = (0..3).map(|position| cluster.owner(key, position)).collect();
             let gateway = (0..5)
                 .find(|node| !owners.contains(node))
                 .expect("five nodes");
             let stopped = owners[usize::try_from(key % 3).expect("a place")];
-            story.world.pause(stopped);
-            let (op, _) = story.put(gateway, key, None);
-            let read = story.get(gateway, key, 2);
+            cluster.world.pause(stopped);
+            let (op, _) = cluster.put(gateway, key, None);
+            let read = cluster.get(gateway, key, 2);
             assert_eq!(read.ops(), [op]);
-            assert_eq!(story.delete(gateway, key, read.context()).1.code(), None);
-            story.world.resume(stopped);
-            story.wait(2_000);
-            assert_eq!(story.get(gateway, key, 2).ops(), [], "lww {lww}, key {key}");
+            assert_eq!(cluster.delete(gateway, key, read.context()).1.code(), None);
+            cluster.world.resume(stopped);
+            cluster.wait(2_000);
+            assert_eq!(cluster.get(gateway, key, 2).ops(), [], "lww {lww}, key {key}");
         }
-        story.end();
+        cluster.finish();
     }
 }

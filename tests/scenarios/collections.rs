@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::effect::event::Mark;
-use quorate_sim::{Options, oracle::merkle, story::Story};
+use quorate_sim::{Options, oracle::merkle, test_cluster::TestCluster};
 use quorate_wire::{
     QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, WaitRequest, WatchedRead,
 };
@@ -13,29 +13,29 @@ const ITEMS: u32 = 600;
 const SECTION_RECORDS: usize = 16;
 
 /// Returns a cluster in which all owners have the items of one collection.
-fn with_collection(mut options: Options) -> Story {
+fn with_collection(mut options: Options) -> TestCluster {
     options.workload.keys = ITEMS as usize;
     options.data.collections = 1;
     options.limits.chunk_records = SECTION_RECORDS;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     for item in 0..ITEMS {
-        story.put(story.owner(item, 0), item, None);
+        cluster.put(cluster.owner(item, 0), item, None);
     }
-    story.wait(60_000);
-    story
+    cluster.wait(60_000);
+    cluster
 }
 
 /// Returns the numbers of the items, in the order of their sort keys.
-fn items_by_sort_key(story: &Story) -> Vec<u32> {
+fn items_by_sort_key(cluster: &TestCluster) -> Vec<u32> {
     let mut items: Vec<u32> = (0..ITEMS).collect();
-    items.sort_by_key(|item| story.world.workload.name(*item).sort);
+    items.sort_by_key(|item| cluster.world.workload.name(*item).sort);
     items
 }
 
-fn query(story: &Story, reverse: bool, limit: u32) -> QueryRequest {
+fn query(cluster: &TestCluster, reverse: bool, limit: u32) -> QueryRequest {
     QueryRequest {
-        bucket: story.world.options.bucket().to_owned(),
-        source: QuerySource::Items(story.world.workload.name(0).key),
+        bucket: cluster.world.options.bucket().to_owned(),
+        source: QuerySource::Items(cluster.world.workload.name(0).key),
         range: QueryRange::default(),
         reverse,
         cursor: Bytes::new(),
@@ -46,103 +46,103 @@ fn query(story: &Story, reverse: bool, limit: u32) -> QueryRequest {
 }
 
 /// Returns the first page of the collection, and how many rows its owners have sent for it.
-fn first_page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
-    let request = Request::Query(query(story, reverse, limit));
-    let before = story.world.queries.rows;
-    let response = story.request(story.owner(0, 0), request, 5_000);
+fn first_page(cluster: &mut TestCluster, reverse: bool, limit: u32) -> (QueryReply, usize) {
+    let request = Request::Query(query(cluster, reverse, limit));
+    let before = cluster.world.queries.rows;
+    let response = cluster.request(cluster.owner(0, 0), request, 5_000);
     let Some(Response::Query(page)) = response else {
         panic!("{response:?}");
     };
-    (page, story.world.queries.rows - before)
+    (page, cluster.world.queries.rows - before)
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
-    let mut story = with_collection(Options::fault_free(1));
-    let items = items_by_sort_key(&story);
+    let mut cluster = with_collection(Options::fault_free(1));
+    let items = items_by_sort_key(&cluster);
     for (reverse, first) in [(false, items[0]), (true, items[items.len() - 1])] {
-        let (page, rows) = first_page(&mut story, reverse, 20);
+        let (page, rows) = first_page(&mut cluster, reverse, 20);
         assert_eq!((page.items.len(), page.examined), (20, 20));
-        assert_eq!(page.items[0].sort, story.world.workload.name(first).sort);
+        assert_eq!(page.items[0].sort, cluster.world.workload.name(first).sort);
         assert!(rows <= 2 * 20, "{rows} rows");
     }
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
-    let mut story = with_collection(Options::fault_free(2));
-    let items = items_by_sort_key(&story);
-    let behind = story.owner(0, 0);
-    let other = story.owner(0, 1);
+    let mut cluster = with_collection(Options::fault_free(2));
+    let items = items_by_sort_key(&cluster);
+    let behind = cluster.owner(0, 0);
+    let other = cluster.owner(0, 1);
     let old: Vec<_> = items[..30]
         .iter()
-        .map(|item| story.world.stored_record(behind, *item))
+        .map(|item| cluster.world.stored_record(behind, *item))
         .collect();
     for item in &items[..30] {
-        let seen = story.get(other, *item, 2).context();
-        story.delete(other, *item, seen);
+        let seen = cluster.get(other, *item, 2).context();
+        cluster.delete(other, *item, seen);
     }
-    story.wait(100);
+    cluster.wait(100);
     for (item, old) in items.iter().zip(old) {
-        story
+        cluster
             .world
             .revert_record(behind, *item, old.expect("all owners had it"));
     }
-    let (page, _) = first_page(&mut story, false, 5);
+    let (page, _) = first_page(&mut cluster, false, 5);
     assert_eq!((page.items.len(), page.examined), (5, 35));
     assert_eq!(
         page.items[0].sort,
-        story.world.workload.name(items[30]).sort
+        cluster.world.workload.name(items[30]).sort
     );
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
-    let mut story = with_collection(Options::fault_free(5));
-    let items = items_by_sort_key(&story);
-    let behind = story.owner(0, 0);
+    let mut cluster = with_collection(Options::fault_free(5));
+    let items = items_by_sort_key(&cluster);
+    let behind = cluster.owner(0, 0);
     for item in &items[..3] {
-        let seen = story.get(behind, *item, 2).context();
-        story.delete(behind, *item, seen);
+        let seen = cluster.get(behind, *item, 2).context();
+        cluster.delete(behind, *item, seen);
     }
-    story.wait(100);
+    cluster.wait(100);
     for item in &items[..30] {
-        assert!(story.world.lose_record(behind, *item));
+        assert!(cluster.world.lose_record(behind, *item));
     }
-    let (page, _) = first_page(&mut story, false, 5);
+    let (page, _) = first_page(&mut cluster, false, 5);
     let sorts = items[3..8]
         .iter()
-        .map(|item| story.world.workload.name(*item).sort);
+        .map(|item| cluster.world.workload.name(*item).sort);
     assert!(page.items.into_iter().map(|item| item.sort).eq(sorts));
 }
 
 /// Returns a collection whose first item is followed by deleted ones only, which fill many pages.
-fn with_drained_queue(mut options: Options) -> Story {
+fn with_drained_queue(mut options: Options) -> TestCluster {
     options.limits.query_records_max = 20;
     options.limits.tombstone_age = Duration::from_hours(1);
-    let mut story = with_collection(options);
-    let owner = story.owner(0, 0);
-    for item in items_by_sort_key(&story).into_iter().skip(1) {
-        let seen = story.get(owner, item, 2).context();
-        story.delete(owner, item, seen);
+    let mut cluster = with_collection(options);
+    let owner = cluster.owner(0, 0);
+    for item in items_by_sort_key(&cluster).into_iter().skip(1) {
+        let seen = cluster.get(owner, item, 2).context();
+        cluster.delete(owner, item, seen);
     }
-    story
+    cluster
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_waiter_for_a_prefix_is_woken_by_its_item() {
-    let mut story = with_collection(Options::fault_free(5));
-    let item = items_by_sort_key(&story)[7];
-    let owner = story.owner(0, 0);
-    let mut query = query(&story, false, 2);
-    query.range.prefix = Some(story.world.workload.name(item).sort);
-    let Some(Response::Query(seen)) = story.request(owner, Request::Query(query.clone()), 1_000) else {
+    let mut cluster = with_collection(Options::fault_free(5));
+    let item = items_by_sort_key(&cluster)[7];
+    let owner = cluster.owner(0, 0);
+    let mut query = query(&cluster, false, 2);
+    query.range.prefix = Some(cluster.world.workload.name(item).sort);
+    let Some(Response::Query(seen)) = cluster.request(owner, Request::Query(query.clone()), 1_000) else {
         panic!("no page");
     };
     let watched = WatchedRead::Items {
@@ -154,24 +154,24 @@ fn a_waiter_for_a_prefix_is_woken_by_its_item() {
         wait_ms: 4_000,
         timeout_ms: 9_000,
     };
-    let waiter = story.start_admin(owner, Request::Wait(Box::new(request)), 9_000);
-    story.wait(500);
-    story.put(owner, item, None);
-    let response = story.await_admin(waiter);
+    let waiter = cluster.start_admin(owner, Request::Wait(Box::new(request)), 9_000);
+    cluster.wait(500);
+    cluster.put(owner, item, None);
+    let response = cluster.await_admin(waiter);
     assert!(matches!(response, Some(Response::Query(_))), "{response:?}");
 }
 
 /// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.
-fn wait_for_change(story: &mut Story, seen: &QueryReply, timeout_ms: u32) -> Option<QueryReply> {
+fn wait_for_change(cluster: &mut TestCluster, seen: &QueryReply, timeout_ms: u32) -> Option<QueryReply> {
     let request = Request::Wait(Box::new(WaitRequest {
         watched: WatchedRead::Items {
-            query: query(story, false, 2),
+            query: query(cluster, false, 2),
             unless: seen.digest,
         },
         wait_ms: timeout_ms / 2,
         timeout_ms,
     }));
-    match story.request(story.owner(0, 0), request, 9_000) {
+    match cluster.request(cluster.owner(0, 0), request, 9_000) {
         Some(Response::Query(page)) => Some(page),
         Some(Response::Unchanged) => None,
         other => panic!("{other:?}"),
@@ -181,17 +181,17 @@ fn wait_for_change(story: &mut Story, seen: &QueryReply, timeout_ms: u32) -> Opt
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
-    let mut story = with_drained_queue(Options::fault_free(7));
-    let (short, _) = first_page(&mut story, false, 2);
+    let mut cluster = with_drained_queue(Options::fault_free(7));
+    let (short, _) = first_page(&mut cluster, false, 2);
     assert!(short.items.len() == 1 && short.cursor.is_some());
-    assert_eq!(wait_for_change(&mut story, &short, 2_000), None);
-    let late = items_by_sort_key(&story)[500];
-    story.put(story.owner(0, 1), late, None);
-    let full = wait_for_change(&mut story, &short, 2_000).expect("an item has come");
+    assert_eq!(wait_for_change(&mut cluster, &short, 2_000), None);
+    let late = items_by_sort_key(&cluster)[500];
+    cluster.put(cluster.owner(0, 1), late, None);
+    let full = wait_for_change(&mut cluster, &short, 2_000).expect("an item has come");
     assert_eq!(full.items[0].sort, short.items[0].sort);
-    assert_eq!(full.items[1].sort, story.world.workload.name(late).sort);
+    assert_eq!(full.items[1].sort, cluster.world.workload.name(late).sort);
     assert_eq!(full.examined, 501);
-    assert_eq!(wait_for_change(&mut story, &full, 2_000), None);
+    assert_eq!(wait_for_change(&mut cluster, &full, 2_000), None);
 }
 
 #[test]
@@ -199,26 +199,26 @@ fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
 fn a_waiter_that_has_no_time_for_all_deleted_items_gets_a_cursor() {
     let mut options = Options::fault_free(8);
     options.disk.read_mean = 10_000_000;
-    let mut story = with_drained_queue(options);
-    let (short, _) = first_page(&mut story, false, 2);
-    let part = wait_for_change(&mut story, &short, 600).expect("the rest is unknown");
+    let mut cluster = with_drained_queue(options);
+    let (short, _) = first_page(&mut cluster, false, 2);
+    let part = wait_for_change(&mut cluster, &short, 600).expect("the rest is unknown");
     assert!(part.cursor.is_some() && short.examined < part.examined);
 }
 
 /// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.
 fn lose_until_repaired(
-    story: &mut Story,
+    cluster: &mut TestCluster,
     position: usize,
     item: u32,
-    mut watch: impl FnMut(&Story),
+    mut watch: impl FnMut(&TestCluster),
 ) {
-    let victim = story.owner(item, position);
-    assert!(story.world.lose_record(victim, item));
+    let victim = cluster.owner(item, position);
+    assert!(cluster.world.lose_record(victim, item));
     let is_repaired = (0..6_000).any(|_| {
-        story.wait(100);
-        watch(story);
-        story.world.stored_record(victim, item).is_some()
-            && merkle::disagreement(&story.world.processes).is_none()
+        cluster.wait(100);
+        watch(cluster);
+        cluster.world.stored_record(victim, item).is_some()
+            && merkle::disagreement(&cluster.world.processes).is_none()
     });
     assert!(is_repaired, "owner {position} still lacks item {item}");
 }
@@ -228,11 +228,11 @@ fn lose_until_repaired(
 fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
     let mut options = Options::fault_free(4);
     options.disk.read_mean = 50_000_000;
-    let mut story = with_collection(options);
+    let mut cluster = with_collection(options);
     let mut has_reported = false;
     for _ in 0..4 {
-        lose_until_repaired(&mut story, 0, 300, |story| {
-            let nodes = story
+        lose_until_repaired(&mut cluster, 0, 300, |cluster| {
+            let nodes = cluster
                 .world
                 .processes
                 .iter()
@@ -241,44 +241,44 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
             has_reported |= pairs.any(|pair| pair.trouble.contains("a large collection differs"));
         });
     }
-    assert!(has_reported && (0..5).any(|node| story.has_reached(node, Mark::WideLeafSkipped)));
-    story.end();
+    assert!(has_reported && (0..5).any(|node| cluster.has_reached(node, Mark::WideLeafSkipped)));
+    cluster.finish();
 }
 
 /// The second repair gets ten times as long as the hang, and a rest by the whole hang would be twenty times.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
-    let mut story = with_collection(Options::fault_free(6));
-    let [victim, other, third] = [0, 1, 2].map(|position| story.owner(0, position));
+    let mut cluster = with_collection(Options::fault_free(6));
+    let [victim, other, third] = [0, 1, 2].map(|position| cluster.owner(0, position));
     // Only one pair is left, so no other comparison repairs what this one leaves alone.
-    story.world.crash(third, None);
-    story.world.events = Some(Vec::new());
-    assert!(story.world.lose_record(victim, 300));
-    let until = story.world.now + 600_000_000_000;
+    cluster.world.crash(third, None);
+    cluster.world.events = Some(Vec::new());
+    assert!(cluster.world.lose_record(victim, 300));
+    let until = cluster.world.now + 600_000_000_000;
     let leader = loop {
-        story.world.step();
-        assert!(story.world.now < until, "no leaf was walked");
-        let has_walked = |node: &usize| story.has_reached(*node, Mark::WideLeafCompared);
+        cluster.world.step();
+        assert!(cluster.world.now < until, "no leaf was walked");
+        let has_walked = |node: &usize| cluster.has_reached(*node, Mark::WideLeafCompared);
         if let Some(leader) = [victim, other].into_iter().find(has_walked) {
             break leader;
         }
-        story.world.events = Some(Vec::new());
+        cluster.world.events = Some(Vec::new());
     };
-    story.world.hang_reads(leader);
-    story.wait(60_000);
-    assert!(story.world.stored_record(victim, 300).is_none(), "the walk hangs");
-    story.world.resume_reads(leader);
-    story.wait(10_000);
-    assert!(story.world.stored_record(victim, 300).is_some());
-    assert!(story.world.lose_record(victim, 301));
+    cluster.world.hang_reads(leader);
+    cluster.wait(60_000);
+    assert!(cluster.world.stored_record(victim, 300).is_none(), "the walk hangs");
+    cluster.world.resume_reads(leader);
+    cluster.wait(10_000);
+    assert!(cluster.world.stored_record(victim, 300).is_some());
+    assert!(cluster.world.lose_record(victim, 301));
     let is_repaired = (0..600).any(|_| {
-        story.wait(1_000);
-        story.world.stored_record(victim, 301).is_some()
+        cluster.wait(1_000);
+        cluster.world.stored_record(victim, 301).is_some()
     });
     assert!(is_repaired, "the leaf still backs off");
-    story.world.start(third);
-    story.end();
+    cluster.world.start(third);
+    cluster.finish();
 }
 
 /// The leader of a comparison cuts its own records into chunks. So each owner in turn lacks an item, and also
@@ -286,18 +286,18 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn one_missing_item_is_repaired_without_listing_its_collection() {
-    let mut story = with_collection(Options::fault_free(3));
-    let items = items_by_sort_key(&story);
+    let mut cluster = with_collection(Options::fault_free(3));
+    let items = items_by_sort_key(&cluster);
     for (position, item) in
         (0..3).flat_map(|position| [(position, items[300]), (position, items[items.len() - 1])])
     {
-        let before = story.world.queries.leaf_keys;
-        lose_until_repaired(&mut story, position, item, |_| {});
-        let listed = story.world.queries.leaf_keys - before;
+        let before = cluster.world.queries.leaf_keys;
+        lose_until_repaired(&mut cluster, position, item, |_| {});
+        let listed = cluster.world.queries.leaf_keys - before;
         assert!(listed <= 16 * SECTION_RECORDS, "{listed} keys were listed");
     }
-    assert!((0..5).any(|node| story.has_reached(node, Mark::WideLeafCompared)));
-    story.end();
+    assert!((0..5).any(|node| cluster.has_reached(node, Mark::WideLeafCompared)));
+    cluster.finish();
 }
 
 #[test]
@@ -309,22 +309,22 @@ fn a_missed_write_is_repaired_without_reading_its_collection_also_after_a_restar
     options.data.collections = 1;
     options.limits.chunk_records = SECTION_RECORDS;
     options.anti_entropy.audit_pause = Duration::from_hours(1_000);
-    let mut story = Story::with(options);
-    let owners = [0, 1, 2].map(|position| story.owner(0, position));
+    let mut cluster = TestCluster::with_options(options);
+    let owners = [0, 1, 2].map(|position| cluster.owner(0, position));
     for item in 3..MANY_ITEMS {
-        story.put(owners[0], item, None);
+        cluster.put(owners[0], item, None);
     }
-    story.wait(30_000);
-    let read = |story: &Story| owners.map(|node| story.world.processes[node].disk.values_read);
+    cluster.wait(30_000);
+    let read = |cluster: &TestCluster| owners.map(|node| cluster.world.processes[node].disk.values_read);
     for (item, at) in (0..).zip(0..3) {
-        story.world.crash(owners[at], None);
-        story.put(owners[(at + 1) % 3], item, None);
-        story.wait(20_000);
-        let before = read(&story);
-        story.world.start(owners[at]);
-        story.wait(30_000);
-        assert!(story.world.stored_record(owners[at], item).is_some());
-        for (after, before) in read(&story).into_iter().zip(before) {
+        cluster.world.crash(owners[at], None);
+        cluster.put(owners[(at + 1) % 3], item, None);
+        cluster.wait(20_000);
+        let before = read(&cluster);
+        cluster.world.start(owners[at]);
+        cluster.wait(30_000);
+        assert!(cluster.world.stored_record(owners[at], item).is_some());
+        for (after, before) in read(&cluster).into_iter().zip(before) {
             assert!(
                 after - before < MANY_ITEMS as usize / 3,
                 "{} reads",

@@ -8,8 +8,8 @@ use quorate_core::{
 };
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::clock::unix_ms,
@@ -23,7 +23,7 @@ const BUCKET: &str = "hits";
 
 /// Five nodes and one counter, which begins at 1.
 struct CounterFixture {
-    story: Story,
+    cluster: TestCluster,
     owners: Vec<usize>,
     fallbacks: Vec<usize>,
 }
@@ -36,7 +36,7 @@ impl CounterFixture {
     fn with(mut options: Options, ttl_ms: u64) -> Self {
         options.limits.counter_shards_max = 2;
         let mut hits = Self {
-            story: Story::with(options),
+            cluster: TestCluster::with_options(options),
             owners: Vec::new(),
             fallbacks: Vec::new(),
         };
@@ -52,8 +52,8 @@ impl CounterFixture {
     }
 
     fn change_bucket(&mut self, change: BucketChange) {
-        self.story.request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
-        self.story.wait(1_000);
+        self.cluster.request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
+        self.cluster.wait(1_000);
     }
 
     fn set_ttl(&mut self, ttl_ms: u64) {
@@ -67,7 +67,7 @@ impl CounterFixture {
         WriteRequest {
             bucket: BUCKET.to_owned(),
             key: "key".into(),
-            op_id: u128::from(self.story.world.now)
+            op_id: u128::from(self.cluster.world.now)
                 .to_be_bytes()
                 .to_vec()
                 .into(),
@@ -86,11 +86,11 @@ impl CounterFixture {
 
     /// Sends a write that must succeed, and leaves the time to deliver its hints.
     fn write(&mut self, node: usize, request: Request) -> WriteReply {
-        let response = self.story.request(node, request, 5_000);
+        let response = self.cluster.request(node, request, 5_000);
         let Some(Response::Written(reply)) = response else {
             panic!("{response:?}")
         };
-        self.story.wait(500);
+        self.cluster.wait(500);
         reply
     }
 
@@ -117,7 +117,7 @@ impl CounterFixture {
             timeout_ms: 5_000,
             ..GetRequest::default()
         };
-        let response = self.story.request(0, Request::Get(get), 5_000);
+        let response = self.cluster.request(0, Request::Get(get), 5_000);
         let Some(Response::Got(got)) = response else {
             panic!("{response:?}")
         };
@@ -130,7 +130,7 @@ impl CounterFixture {
     }
 
     fn stored_counter(&self, node: usize) -> Option<Counter> {
-        let objects = self.story.world.processes[node]
+        let objects = self.cluster.world.processes[node]
             .disk
             .objects()
             .unwrap_or_default();
@@ -149,16 +149,16 @@ impl CounterFixture {
     fn cut_links(&mut self, some: &[usize], others: &[usize]) {
         for one in some {
             for other in others {
-                self.story.world.network.set_cut(*one, *other, true);
-                self.story.world.network.set_cut(*other, *one, true);
+                self.cluster.world.network.set_cut(*one, *other, true);
+                self.cluster.world.network.set_cut(*other, *one, true);
             }
         }
-        self.story.wait(5_000);
+        self.cluster.wait(5_000);
     }
 
     fn heal(&mut self) {
-        self.story.world.network.restore_links();
-        self.story.wait(10_000);
+        self.cluster.world.network.restore_links();
+        self.cluster.wait(10_000);
     }
 
     /// Lets the fallbacks count 1 while they reach no owner, and deliver their hints.
@@ -166,7 +166,7 @@ impl CounterFixture {
         self.cut_links(&self.fallbacks.clone(), &self.owners.clone());
         assert_eq!(self.add(self.fallbacks[0], 1).primaries, 0);
         self.heal();
-        let mut processes = self.story.world.processes.iter();
+        let mut processes = self.cluster.world.processes.iter();
         assert!(processes.all(|process| process.disk.hints().is_empty()));
     }
 }
@@ -177,7 +177,7 @@ fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
     let away = hits.owners[2];
     hits.cut_links(&[away], &hits.owners.clone()[..2]);
     hits.add(hits.owners[0], 100);
-    hits.story.wait(15_000);
+    hits.cluster.wait(15_000);
     assert_eq!(hits.add(away, 10).number, Some(10));
     hits.heal();
     assert_eq!(hits.value(), Some(10));
@@ -191,7 +191,7 @@ fn a_deleted_counter_begins_anew_with_the_present_ttl() {
         hits.delete();
         hits.add(0, 10);
         assert_eq!(hits.value(), Some(10));
-        hits.story.wait(2_600);
+        hits.cluster.wait(2_600);
         assert_eq!(hits.value(), None);
     }
 }
@@ -204,7 +204,7 @@ fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
     hits.set_ttl(3_000);
     let increment = Request::Put(hits.increment(10));
     assert_eq!(hits.write(owner, increment.clone()).number, Some(12));
-    hits.story.wait(2_600);
+    hits.cluster.wait(2_600);
     assert_eq!(hits.value(), Some(2));
     assert_eq!(hits.write(owner, increment).number, Some(2));
 }
@@ -214,12 +214,12 @@ fn only_the_increment_that_creates_a_counter_names_its_end() {
     let mut hits = CounterFixture::new(60_000);
     hits.delete();
     let node = hits.fallbacks[0];
-    let expires_at_ms = Some(unix_ms(hits.story.world.now) + 9_000);
+    let expires_at_ms = Some(unix_ms(hits.cluster.world.now) + 9_000);
     let mut named = WriteRequest {
         expires_at_ms,
         ..hits.increment(7)
     };
-    let rejected = hits.story.request(node, Request::Put(named.clone()), 5_000);
+    let rejected = hits.cluster.request(node, Request::Put(named.clone()), 5_000);
     assert!(matches!(rejected, Some(Response::Error(_))), "{rejected:?}");
     named.condition = Condition::IfAbsent;
     hits.write(node, Request::Put(named));
@@ -264,7 +264,7 @@ fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
         assert!(hits.add(owners[0], 1).hinted > 0);
         hits.add(owners[1], 1);
         // The fallbacks deliver their hints, so the next ones arrive where nothing is stored.
-        hits.story.wait(3_000);
+        hits.cluster.wait(3_000);
     }
     // Two owners and one fallback have counted. After the network partition, a fold would hide any empty
     // shards.
@@ -278,8 +278,8 @@ fn a_node_with_too_many_shards_lets_another_one_count() {
     let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     for _ in 0..5 {
-        hits.story.world.crash(owner, Some(1));
-        hits.story.wait(5_000);
+        hits.cluster.world.crash(owner, Some(1));
+        hits.cluster.wait(5_000);
         for node in 0..5 {
             hits.add(node, 1);
         }
@@ -301,7 +301,7 @@ fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
             hits.add(owner, 1);
         }
         let has_no_rows = |hits: &CounterFixture| {
-            hits.story
+            hits.cluster
                 .world
                 .processes
                 .iter()
@@ -309,10 +309,10 @@ fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
         };
         assert!(has_no_rows(&hits), "the shards of owners need no work");
         let leaving = hits.owners.remove(position);
-        let digest = hits.story.stage(0, &[(NodeChange::Leave, leaving)]);
-        assert!(hits.story.ring_request(0, commit(&digest)).is_ok());
-        hits.story.wait_until_settled();
-        hits.story.wait(20_000);
+        let digest = hits.cluster.stage(0, &[(NodeChange::Leave, leaving)]);
+        assert!(hits.cluster.ring_request(0, commit(&digest)).is_ok());
+        hits.cluster.wait_until_settled();
+        hits.cluster.wait(20_000);
         let mut counters = (0..5).filter_map(|node| hits.stored_counter(node));
         assert!(counters.all(|counter| counter.shards.len() < 3));
         assert!(has_no_rows(&hits));
@@ -327,27 +327,27 @@ fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
     let mut hits = CounterFixture::with(options, 0);
     let node = hits.owners[0];
     let wait_ms =
-        |hits: &CounterFixture| (hits.story.world.fold_deadline() - hits.story.world.now) / 1_000_000;
+        |hits: &CounterFixture| (hits.cluster.world.fold_deadline() - hits.cluster.world.now) / 1_000_000;
     let usual_ms = wait_ms(&hits);
-    hits.story.world.processes[node].clock.set_offset(160_000);
-    hits.story.wait(2_000);
+    hits.cluster.world.processes[node].clock.set_offset(160_000);
+    hits.cluster.wait(2_000);
     assert_eq!(wait_ms(&hits), usual_ms);
 
-    hits.story.world.crash(node, None);
-    hits.story.world.start(node);
+    hits.cluster.world.crash(node, None);
+    hits.cluster.world.start(node);
     let retry = WriteRequest {
         retry: true,
         resent: true,
         ..hits.increment(1)
     };
     hits.write(node, Request::Put(retry));
-    let deadline = hits.story.world.fold_deadline();
+    let deadline = hits.cluster.world.fold_deadline();
     let is_folded = |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
-    hits.story.wait(usual_ms);
+    hits.cluster.wait(usual_ms);
     assert!(!is_folded(&hits));
     while !is_folded(&hits) {
-        assert!(hits.story.world.now < deadline);
-        hits.story.wait(1_000);
+        assert!(hits.cluster.world.now < deadline);
+        hits.cluster.wait(1_000);
     }
     assert_eq!(hits.value(), Some(2));
 }

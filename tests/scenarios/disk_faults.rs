@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_sim::{Options, story::Story, world::disk::Disk};
+use quorate_sim::{Options, test_cluster::TestCluster, world::disk::Disk};
 use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
@@ -10,17 +10,17 @@ const KEY: u32 = 0;
 /// After a clean restart, everything acknowledged is there.
 #[test]
 fn a_clean_restart_reads_everything_acknowledged() {
-    let mut story = Story::begin(24);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 3).context();
-    let (second, _) = story.put(a, KEY, Some(seen));
-    story.wait(1_000);
-    story.world.crash(a, None);
-    story.world.start(a);
-    story.wait(3_000);
-    assert_eq!(story.get(a, KEY, 1).ops(), [second], "and not {first:?}");
-    story.end();
+    let mut cluster = TestCluster::new(24);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
+    let seen = cluster.get(a, KEY, 3).context();
+    let (second, _) = cluster.put(a, KEY, Some(seen));
+    cluster.wait(1_000);
+    cluster.world.crash(a, None);
+    cluster.world.start(a);
+    cluster.wait(3_000);
+    assert_eq!(cluster.get(a, KEY, 1).ops(), [second], "and not {first:?}");
+    cluster.finish();
 }
 
 /// A node sends no damaged data, neither to clients nor to replicas.
@@ -28,144 +28,144 @@ fn a_clean_restart_reads_everything_acknowledged() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn damaged_bytes_are_neither_served_nor_spread() {
     for seed in 0..8 {
-        let mut story = Story::begin(250 + seed);
-        let a = story.owner(KEY, 0);
-        let b = story.owner(KEY, 1);
-        let (first, _) = story.put(a, KEY, None);
-        story.wait(1_000);
-        assert!(story.world.corrupt(b, KEY), "the record was there");
-        assert_eq!(story.get(b, KEY, 1).ops(), [first], "from another replica");
-        let (second, _) = story.put(b, KEY, None);
-        story.wait(1_000);
-        assert_eq!(story.get(b, KEY, 3).ops(), [first, second]);
-        story.end();
+        let mut cluster = TestCluster::new(250 + seed);
+        let a = cluster.owner(KEY, 0);
+        let b = cluster.owner(KEY, 1);
+        let (first, _) = cluster.put(a, KEY, None);
+        cluster.wait(1_000);
+        assert!(cluster.world.corrupt(b, KEY), "the record was there");
+        assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "from another replica");
+        let (second, _) = cluster.put(b, KEY, None);
+        cluster.wait(1_000);
+        assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second]);
+        cluster.finish();
     }
 }
 
 /// A record that was lost with its block comes back without any request, although it is still cached.
 #[test]
 fn a_lost_block_is_fetched_from_the_other_replicas() {
-    let mut story = Story::begin(260);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.lose_block(a, KEY);
-    assert!(story.world.record(a, KEY).is_none());
-    story.wait(3_000);
-    assert_eq!(story.world.processes[a].disk.gaps(), []);
-    assert!(story.world.record(a, KEY).is_some());
-    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
-    story.end();
+    let mut cluster = TestCluster::new(260);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.lose_block(a, KEY);
+    assert!(cluster.world.record(a, KEY).is_none());
+    cluster.wait(3_000);
+    assert_eq!(cluster.world.processes[a].disk.gaps(), []);
+    assert!(cluster.world.record(a, KEY).is_some());
+    assert_eq!(cluster.get(a, KEY, 1).ops(), [first]);
+    cluster.finish();
 }
 
 /// Two replicas have lost the record, and the third is down: no read may report the key as absent. The
 /// two replicas remember the lost blocks across a restart, and refill them when the third is back.
 #[test]
 fn lost_blocks_wait_for_the_replica_that_has_their_records() {
-    let mut story = Story::begin(261);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.crash(c, None);
-    story.world.lose_block(a, KEY);
-    story.world.lose_block(b, KEY);
-    story.world.crash(b, None);
-    story.world.start(b);
-    story.wait(20_000);
-    let gaps = |story: &Story| [a, b].map(|node| story.world.processes[node].disk.gaps().len());
-    assert_eq!(gaps(&story), [1, 1]);
-    assert_eq!(story.get(a, KEY, 3).code(), Some(ErrorCode::Unavailable));
-    story.world.start(c);
-    story.wait(10_000);
-    assert_eq!(gaps(&story), [0, 0]);
+    let mut cluster = TestCluster::new(261);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.crash(c, None);
+    cluster.world.lose_block(a, KEY);
+    cluster.world.lose_block(b, KEY);
+    cluster.world.crash(b, None);
+    cluster.world.start(b);
+    cluster.wait(20_000);
+    let gaps = |cluster: &TestCluster| [a, b].map(|node| cluster.world.processes[node].disk.gaps().len());
+    assert_eq!(gaps(&cluster), [1, 1]);
+    assert_eq!(cluster.get(a, KEY, 3).code(), Some(ErrorCode::Unavailable));
+    cluster.world.start(c);
+    cluster.wait(10_000);
+    assert_eq!(gaps(&cluster), [0, 0]);
     assert!(
         [a, b]
             .iter()
-            .all(|node| story.world.record(*node, KEY).is_some())
+            .all(|node| cluster.world.record(*node, KEY).is_some())
     );
-    assert_eq!(story.get(b, KEY, 3).ops(), [first]);
-    story.end();
+    assert_eq!(cluster.get(b, KEY, 3).ops(), [first]);
+    cluster.finish();
 }
 
 /// The same block is lost again when its refill has already fetched the record.
 #[test]
 fn a_block_that_is_lost_again_before_its_gap_closes_is_fetched_again() {
-    let mut story = Story::begin(263);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    let run_until = |story: &mut Story, is_reached: &dyn Fn(&Disk) -> bool| {
+    let mut cluster = TestCluster::new(263);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    let run_until = |cluster: &mut TestCluster, is_reached: &dyn Fn(&Disk) -> bool| {
         let reached = (0..100_000).any(|_| {
-            story.world.run_until(story.world.now + 50_000);
-            is_reached(&story.world.processes[a].disk)
+            cluster.world.run_until(cluster.world.now + 50_000);
+            is_reached(&cluster.world.processes[a].disk)
         });
         assert!(reached, "within five simulated seconds");
     };
-    story.world.lose_block(a, KEY);
-    let close = story.world.processes[a].disk.gaps()[0].delete_marker();
-    run_until(&mut story, &|disk| disk.is_writing(close.key()));
-    story.world.lose_block(a, KEY);
-    run_until(&mut story, &|disk| disk.gaps().is_empty());
-    assert!(story.world.record(a, KEY).is_some());
-    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
-    story.end();
+    cluster.world.lose_block(a, KEY);
+    let close = cluster.world.processes[a].disk.gaps()[0].delete_marker();
+    run_until(&mut cluster, &|disk| disk.is_writing(close.key()));
+    cluster.world.lose_block(a, KEY);
+    run_until(&mut cluster, &|disk| disk.gaps().is_empty());
+    assert!(cluster.world.record(a, KEY).is_some());
+    assert_eq!(cluster.get(a, KEY, 1).ops(), [first]);
+    cluster.finish();
 }
 
 /// The checksum includes the key, so the record of another key counts as damaged.
 #[test]
 fn a_record_found_under_another_key_is_damage() {
-    let mut story = Story::begin(27);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
+    let mut cluster = TestCluster::new(27);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
     let other = (1..200)
-        .find(|&key| (0..3).any(|position| story.owner(key, position) == a))
+        .find(|&key| (0..3).any(|position| cluster.owner(key, position) == a))
         .expect("a node has more than one key");
-    story.put(a, other, None);
-    story.wait(1_000);
-    assert!(story.world.misdirect(a, KEY), "both records were there");
-    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
-    story.end();
+    cluster.put(a, other, None);
+    cluster.wait(1_000);
+    assert!(cluster.world.misdirect(a, KEY), "both records were there");
+    assert_eq!(cluster.get(a, KEY, 1).ops(), [first]);
+    cluster.finish();
 }
 
 /// A node with a full disk refuses writes but answers reads, and mints no dot twice.
 #[test]
 fn a_full_disk_reads_on_and_reuses_no_dot() {
-    let mut story = Story::begin(28);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.processes[a].disk.set_full(true);
-    assert_eq!(story.get(a, KEY, 1).ops(), [first]);
+    let mut cluster = TestCluster::new(28);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.processes[a].disk.set_full(true);
+    assert_eq!(cluster.get(a, KEY, 1).ops(), [first]);
     // The coordinator cannot store the write, but the other two replicas can.
-    let (second, response) = story.put(a, KEY, None);
+    let (second, response) = cluster.put(a, KEY, None);
     assert_eq!(response.ops(), [first, second]);
-    story.wait(1_000);
-    story.world.processes[a].disk.set_full(false);
-    let (third, _) = story.put(a, KEY, None);
-    assert_eq!(story.get(b, KEY, 3).ops(), [first, second, third]);
-    story.end();
+    cluster.wait(1_000);
+    cluster.world.processes[a].disk.set_full(false);
+    let (third, _) = cluster.put(a, KEY, None);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second, third]);
+    cluster.finish();
 }
 
 /// A replica that accepts no repair does not fail reads that the other two can answer.
 #[test]
 fn a_full_replica_does_not_make_changed_keys_unreadable() {
-    let mut story = Story::begin(281);
-    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (_, mut response) = story.put(owners[0], KEY, None);
+    let mut cluster = TestCluster::new(281);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    let (_, mut response) = cluster.put(owners[0], KEY, None);
     for full in owners {
-        story.wait(1_500);
-        story.world.processes[full].disk.set_full(true);
+        cluster.wait(1_500);
+        cluster.world.processes[full].disk.set_full(true);
         for asked in owners.into_iter().filter(|asked| *asked != full) {
-            let (op, changed) = story.put(asked, KEY, Some(response.context()));
+            let (op, changed) = cluster.put(asked, KEY, Some(response.context()));
             for node in owners {
-                assert_eq!(story.get(node, KEY, 2).ops(), [op]);
+                assert_eq!(cluster.get(node, KEY, 2).ops(), [op]);
             }
             response = changed;
         }
-        story.world.processes[full].disk.set_full(false);
+        cluster.world.processes[full].disk.set_full(false);
     }
-    story.end();
+    cluster.finish();
 }
 
 /// All siblings together may be larger than any value. They can be read, repaired, moved and
@@ -173,69 +173,69 @@ fn a_full_replica_does_not_make_changed_keys_unreadable() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn siblings_of_many_bytes_are_a_key_like_any_other() {
-    let mut story = Story::begin(282);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    story.world.isolate(c);
+    let mut cluster = TestCluster::new(282);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    cluster.world.isolate(c);
     let mut ops = Vec::new();
     for _ in 0..8 {
-        ops.push(story.put_large(a, KEY, None, 1 << 20).0);
+        ops.push(cluster.put_large(a, KEY, None, 1 << 20).0);
     }
-    let (_, rejected) = story.put_large(a, KEY, None, 1 << 20);
+    let (_, rejected) = cluster.put_large(a, KEY, None, 1 << 20);
     assert_eq!(rejected.code(), Some(ErrorCode::TooManySiblings));
-    story.world.network.restore_links();
-    story.wait(8_000);
-    let all = story.get(c, KEY, 1);
+    cluster.world.network.restore_links();
+    cluster.wait(8_000);
+    let all = cluster.get(c, KEY, 1);
     assert_eq!(all.ops(), ops, "the comparison has brought them");
-    let (merged, _) = story.put_large(b, KEY, Some(all.context()), 1 << 20);
-    assert_eq!(story.get(a, KEY, 3).ops(), [merged]);
-    story.end();
+    let (merged, _) = cluster.put_large(b, KEY, Some(all.context()), 1 << 20);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [merged]);
+    cluster.finish();
 }
 
 /// When all disks are full, nothing is acknowledged.
 #[test]
 fn nothing_is_acknowledged_when_all_disks_are_full() {
-    let mut story = Story::begin(29);
-    let a = story.owner(KEY, 0);
+    let mut cluster = TestCluster::new(29);
+    let a = cluster.owner(KEY, 0);
     for position in 0..3 {
-        let node = story.owner(KEY, position);
-        story.world.processes[node].disk.set_full(true);
+        let node = cluster.owner(KEY, position);
+        cluster.world.processes[node].disk.set_full(true);
     }
-    let (op, response) = story.put(a, KEY, None);
+    let (op, response) = cluster.put(a, KEY, None);
     assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
     for position in 0..3 {
-        let node = story.owner(KEY, position);
-        story.world.processes[node].disk.set_full(false);
+        let node = cluster.owner(KEY, position);
+        cluster.world.processes[node].disk.set_full(false);
     }
-    let again = story.send(a, op);
+    let again = cluster.send(a, op);
     assert_eq!(again.ops(), [op], "the same operation, when there is space");
-    story.end();
+    cluster.finish();
 }
 
 /// A truncated journal is not a complete one. The node knows that it has lost
 /// synced writes, and counts for no read until it is rebuilt.
 #[test]
 fn mid_log_damage_is_not_end_of_log() {
-    let mut story = Story::begin(23);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    let (op, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.processes[b].disk.corrupt_journal();
-    story.world.crash(b, None);
-    story.world.isolate(c);
-    story.world.start(b);
-    story.wait(3_000);
+    let mut cluster = TestCluster::new(23);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    let (op, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.processes[b].disk.corrupt_journal();
+    cluster.world.crash(b, None);
+    cluster.world.isolate(c);
+    cluster.world.start(b);
+    cluster.wait(3_000);
     assert_eq!(
-        story.get(a, KEY, 2).code(),
+        cluster.get(a, KEY, 2).code(),
         Some(ErrorCode::Unavailable),
         "one replica is away, one does not count"
     );
-    story.world.network.restore_links();
-    story.wait(10_000);
-    story.world.isolate(c);
-    assert_eq!(story.get(a, KEY, 2).ops(), [op], "it is rebuilt");
-    story.end();
+    cluster.world.network.restore_links();
+    cluster.wait(10_000);
+    cluster.world.isolate(c);
+    assert_eq!(cluster.get(a, KEY, 2).ops(), [op], "it is rebuilt");
+    cluster.finish();
 }
 
 /// A node must not repair a damaged record from other replicas' answers if the
@@ -244,35 +244,35 @@ fn mid_log_damage_is_not_end_of_log() {
 fn what_was_said_before_a_second_damage_recovers_nothing() {
     let mut options = Options::fault_free(26);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
-    let mut story = Story::with(options);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.isolate(c);
-    assert!(story.world.corrupt(a, KEY), "the record was there");
+    let mut cluster = TestCluster::with_options(options);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.isolate(c);
+    assert!(cluster.world.corrupt(a, KEY), "the record was there");
     // This read makes node `a` ask the other replicas for its damaged record. Node `b` answers, and `c` does
     // not.
-    story.get(a, KEY, 1);
-    let seen = story.get(b, KEY, 1).context();
-    let (second, response) = story.put(b, KEY, Some(seen));
+    cluster.get(a, KEY, 1);
+    let seen = cluster.get(b, KEY, 1).context();
+    let (second, response) = cluster.put(b, KEY, Some(seen));
     assert_eq!(response.ops(), [second], "stored by A and B");
-    assert!(story.world.corrupt(a, KEY), "it was written again");
-    story.get(a, KEY, 1);
-    story.world.network.restore_links();
-    story.world.isolate(b);
-    story.wait(4_000);
-    let response = story.get(c, KEY, 2);
+    assert!(cluster.world.corrupt(a, KEY), "it was written again");
+    cluster.get(a, KEY, 1);
+    cluster.world.network.restore_links();
+    cluster.world.isolate(b);
+    cluster.wait(4_000);
+    let response = cluster.get(c, KEY, 2);
     assert_eq!(
         response.code(),
         Some(ErrorCode::Unavailable),
         "A cannot know what B has: {response:?}"
     );
-    story.world.network.restore_links();
-    story.wait(5_000);
-    assert_eq!(story.get(a, KEY, 3).ops(), [second]);
-    story.end();
+    cluster.world.network.restore_links();
+    cluster.wait(5_000);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [second]);
+    cluster.finish();
 }
 
 /// A replica's disk returns to an older state in a part of the token space, and its Merkle
@@ -282,27 +282,27 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
     let mut options = Options::fault_free(329);
     options.anti_entropy.interval = Duration::from_secs(1);
     options.anti_entropy.audit_pause = Duration::from_secs(1);
-    let mut story = Story::with(options);
-    let b = story.owner(KEY, 1);
-    let owns = |story: &Story, key: u32| (0..3).any(|position| story.owner(key, position) == b);
-    let keys: Vec<u32> = (0..100).filter(|key| owns(&story, *key)).take(20).collect();
+    let mut cluster = TestCluster::with_options(options);
+    let b = cluster.owner(KEY, 1);
+    let owns = |cluster: &TestCluster, key: u32| (0..3).any(|position| cluster.owner(key, position) == b);
+    let keys: Vec<u32> = (0..100).filter(|key| owns(&cluster, *key)).take(20).collect();
     let mut old = Vec::new();
     for &key in &keys {
-        let node = story.owner(key, 0);
-        story.put(node, key, None);
-        story.wait(100);
-        old.push(story.world.stored_record(b, key).expect("it owns the key"));
-        story.put(node, key, None);
+        let node = cluster.owner(key, 0);
+        cluster.put(node, key, None);
+        cluster.wait(100);
+        old.push(cluster.world.stored_record(b, key).expect("it owns the key"));
+        cluster.put(node, key, None);
     }
-    story.wait(5_000);
+    cluster.wait(5_000);
     for (&key, old) in keys.iter().zip(&old) {
-        story.world.revert_record(b, key, old.clone());
+        cluster.world.revert_record(b, key, old.clone());
     }
-    story.wait(15_000);
+    cluster.wait(15_000);
     for (&key, old) in keys.iter().zip(&old) {
-        assert_ne!(story.world.stored_record(b, key).as_ref(), Some(old), "key {key}");
+        assert_ne!(cluster.world.stored_record(b, key).as_ref(), Some(old), "key {key}");
     }
-    story.end();
+    cluster.finish();
 }
 
 /// Two of three copies are damaged before either damage is found. Each damaged
@@ -311,18 +311,18 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn two_damaged_copies_are_recovered_from_the_third() {
     for seed in 0..4 {
-        let mut story = Story::begin(260 + seed);
-        let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-        let (op, _) = story.put(a, KEY, None);
-        story.wait(1_000);
+        let mut cluster = TestCluster::new(260 + seed);
+        let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+        let (op, _) = cluster.put(a, KEY, None);
+        cluster.wait(1_000);
         for node in [a, b] {
-            assert!(story.world.corrupt(node, KEY), "the record was there");
+            assert!(cluster.world.corrupt(node, KEY), "the record was there");
         }
-        story.wait(30_000);
-        story.world.isolate(c);
-        let response = story.get(a, KEY, 2);
+        cluster.wait(30_000);
+        cluster.world.isolate(c);
+        let response = cluster.get(a, KEY, 2);
         assert_eq!(response.ops(), [op], "A and B have asked all there are");
-        story.end();
+        cluster.finish();
     }
 }
 
@@ -332,23 +332,23 @@ fn two_damaged_copies_are_recovered_from_the_third() {
 fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     let mut options = Options::fault_free(268);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
-    let mut story = Story::with(options);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    story.world.isolate(c);
-    story.put(a, KEY, None);
+    let mut cluster = TestCluster::with_options(options);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    cluster.world.isolate(c);
+    cluster.put(a, KEY, None);
     for node in [a, b] {
-        assert!(story.world.corrupt(node, KEY), "the record was there");
+        assert!(cluster.world.corrupt(node, KEY), "the record was there");
     }
-    story.world.network.restore_links();
-    story.wait(20_000);
-    let code = story.get(c, KEY, 2).code();
+    cluster.world.network.restore_links();
+    cluster.wait(20_000);
+    let code = cluster.get(c, KEY, 2).code();
     assert_eq!(code, Some(ErrorCode::Unavailable), "one copy is no quorum");
-    story.put(c, KEY, None);
-    story.wait(30_000);
+    cluster.put(c, KEY, None);
+    cluster.wait(30_000);
     // The scenario ends without the final checks: all copies of the first put, which was
     // acknowledged, are gone.
     for node in [a, b, c] {
-        let record = story.world.record(node, KEY).expect("the second put");
+        let record = cluster.world.record(node, KEY).expect("the second put");
         assert!(!record.suspect, "n{} counts for the key again", node + 1);
     }
 }
@@ -359,41 +359,41 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
 fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
     let mut options = Options::fault_free(264);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
-    let mut story = Story::with(options);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    story.put(a, KEY, None);
-    story.wait(1_000);
+    let mut cluster = TestCluster::with_options(options);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    cluster.put(a, KEY, None);
+    cluster.wait(1_000);
     for node in [a, b] {
-        assert!(story.world.corrupt(node, KEY), "the record was there");
+        assert!(cluster.world.corrupt(node, KEY), "the record was there");
     }
-    story.world.isolate(b);
-    story.wait(10_000);
-    let response = story.get(c, KEY, 2);
+    cluster.world.isolate(b);
+    cluster.wait(10_000);
+    let response = cluster.get(c, KEY, 2);
     assert_eq!(
         response.code(),
         Some(ErrorCode::Unavailable),
         "B is not heard"
     );
-    story.world.network.restore_links();
-    story.wait(30_000);
-    story.world.isolate(b);
-    assert_eq!(story.get(c, KEY, 2).ops().len(), 1);
-    story.end();
+    cluster.world.network.restore_links();
+    cluster.wait(30_000);
+    cluster.world.isolate(b);
+    assert_eq!(cluster.get(c, KEY, 2).ops().len(), 1);
+    cluster.finish();
 }
 
 /// No write repairs a key that never existed, so the node must stop tracking it when the gap closes.
 #[test]
 fn an_absent_key_is_not_corrupt_once_its_block_is_refilled() {
-    let mut story = Story::begin(262);
-    let a = story.owner(KEY, 0);
-    story.world.isolate(a);
-    story.wait(5_000);
-    story.world.lose_block(a, KEY);
-    assert_eq!(story.get(a, KEY, 1).code(), Some(ErrorCode::Unavailable));
-    story.wait(11_000);
-    story.world.network.restore_links();
-    story.wait(10_000);
-    let levels = story.world.processes[a].gauges();
+    let mut cluster = TestCluster::new(262);
+    let a = cluster.owner(KEY, 0);
+    cluster.world.isolate(a);
+    cluster.wait(5_000);
+    cluster.world.lose_block(a, KEY);
+    assert_eq!(cluster.get(a, KEY, 1).code(), Some(ErrorCode::Unavailable));
+    cluster.wait(11_000);
+    cluster.world.network.restore_links();
+    cluster.wait(10_000);
+    let levels = cluster.world.processes[a].gauges();
     assert!(
         levels
             .iter()

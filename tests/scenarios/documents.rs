@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::storage::Table;
-use quorate_sim::{Options, options::SiteOptions, story::Story, world::clock::unix_ms};
+use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorCode, FeedRequest, GetReply, GetRequest,
     IndexInfo, Mode, QueryRequest, QueryRange, Request, Response, Sites, QuerySource, TermKind, UpdateKind,
@@ -21,7 +21,7 @@ const US: usize = 3;
 
 /// A cluster with one document.
 struct DocumentFixture {
-    story: Story,
+    cluster: TestCluster,
     last_op_id: u128,
 }
 
@@ -65,16 +65,16 @@ impl DocumentFixture {
             kind: TermKind::Text,
             id: 0,
         };
-        let mut story = Story::with(options);
+        let mut cluster = TestCluster::with_options(options);
         for change in [
             BucketChange::Create(settings),
             BucketChange::CreateIndex(index),
         ] {
-            let serial = story.start_bucket(0, change.for_bucket(BUCKET));
-            story.await_bucket(serial).expect("the cluster is calm");
+            let serial = cluster.start_bucket(0, change.for_bucket(BUCKET));
+            cluster.await_bucket(serial).expect("the cluster is calm");
         }
-        story.wait(3_000);
-        Self { story, last_op_id: 0 }
+        cluster.wait(3_000);
+        Self { cluster, last_op_id: 0 }
     }
 
     /// Three nodes with strict quorums.
@@ -95,18 +95,18 @@ impl DocumentFixture {
             ..Options::fault_free(2)
         });
         fixture.patch(EU, document);
-        fixture.story.wait(1_000);
-        fixture.story.world.cut_site(0, true, true);
+        fixture.cluster.wait(1_000);
+        fixture.cluster.world.cut_site(0, true, true);
         fixture
     }
 
     fn heal(&mut self) {
-        self.story.world.network.restore_links();
-        self.story.wait(30_000);
+        self.cluster.world.network.restore_links();
+        self.cluster.wait(30_000);
     }
 
     fn call(&mut self, node: usize, request: Request) -> Response {
-        self.story
+        self.cluster
             .request(node, request, TIMEOUT_MS)
             .expect("an answer")
     }
@@ -114,7 +114,7 @@ impl DocumentFixture {
     /// Returns a patch, or for null a delete. It is dated after all earlier ones.
     fn request(&mut self, patch: Value) -> WriteRequest {
         self.last_op_id += 1;
-        self.story.wait(50);
+        self.cluster.wait(50);
         WriteRequest {
             bucket: BUCKET.to_owned(),
             key: "ada".into(),
@@ -176,7 +176,7 @@ impl DocumentFixture {
     #[track_caller]
     fn assert_value(&mut self, document: Value, conflicts: Value) {
         let expected = (document, conflicts);
-        for node in 0..self.story.world.processes.len() {
+        for node in 0..self.cluster.world.processes.len() {
             assert_eq!(value_and_conflicts(&self.get(node).siblings), expected, "node {node}");
         }
     }
@@ -204,7 +204,7 @@ impl DocumentFixture {
 
     /// Returns the nodes that have a row in this table.
     fn nodes_with_rows(&self, table: Table) -> Vec<usize> {
-        let all = &self.story.world.processes;
+        let all = &self.cluster.world.processes;
         (0..all.len())
             .filter(|node| !all[*node].disk.keys(table).is_empty())
             .collect()
@@ -218,16 +218,16 @@ fn fallbacks_take_a_patch_while_all_owners_are_on_the_other_side() {
         ..Options::fault_free(3)
     });
     fixture.patch(0, json!({"name": "Ada"}));
-    fixture.story.wait(1_000);
+    fixture.cluster.wait(1_000);
     let owners = fixture.nodes_with_rows(Table::Objects);
     let others: Vec<_> = (0..5).filter(|node| !owners.contains(node)).collect();
     for owner in &owners {
         for other in &others {
-            fixture.story.world.network.set_cut(*owner, *other, true);
-            fixture.story.world.network.set_cut(*other, *owner, true);
+            fixture.cluster.world.network.set_cut(*owner, *other, true);
+            fixture.cluster.world.network.set_cut(*other, *owner, true);
         }
     }
-    fixture.story.wait(5_000);
+    fixture.cluster.wait(5_000);
     fixture.patch(owners[0], json!({"city": "Oslo"}));
     fixture.patch(others[0], json!({"phone": 1}));
     fixture.heal();
@@ -235,7 +235,7 @@ fn fallbacks_take_a_patch_while_all_owners_are_on_the_other_side() {
         json!({"name": "Ada", "city": "Oslo", "phone": 1}),
         json!({}),
     );
-    fixture.story.end();
+    fixture.cluster.finish();
 }
 
 #[test]
@@ -256,9 +256,9 @@ fn two_sites_keep_all_edits_and_a_conflict_lasts_until_its_field_is_written() {
         json!({"/city": ["Bergen"], "/pet": [false]}),
     );
     fixture.patch(EU, json!({"city": "Oslo"}));
-    fixture.story.wait(1_000);
+    fixture.cluster.wait(1_000);
     fixture.assert_value(merged, json!({"/pet": [false]}));
-    fixture.story.end();
+    fixture.cluster.finish();
 }
 
 #[test]
@@ -275,9 +275,9 @@ fn a_delete_takes_only_what_it_has_seen() {
 fn a_later_patch_wins_through_a_node_that_has_missed_the_earlier() {
     let mut fixture = DocumentFixture::strict_quorums();
     for behind in 0..3 {
-        fixture.story.world.isolate(behind);
+        fixture.cluster.world.isolate(behind);
         fixture.patch((behind + 1) % 3, json!({"city": "Bergen", "phone": 1}));
-        fixture.story.world.network.restore_links();
+        fixture.cluster.world.network.restore_links();
         fixture.patch(behind, json!({"city": "Oslo", "phone": null}));
         fixture.assert_value(json!({"city": "Oslo"}), json!({}));
     }
@@ -311,7 +311,7 @@ fn a_retry_in_the_other_site_brings_nothing_back() {
 fn a_resent_patch_replaces_the_earlier_one_of_a_caller_with_a_fast_clock() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let mut first = fixture.request(json!({"a": 1}));
-    let clock_ms = unix_ms(fixture.story.world.now) + 1_500;
+    let clock_ms = unix_ms(fixture.cluster.world.now) + 1_500;
     let uuid = u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62;
     first.op_id = Bytes::copy_from_slice(&uuid.to_be_bytes());
     fixture.send(EU, first);
@@ -330,7 +330,7 @@ fn a_resent_patch_replaces_the_earlier_one_of_a_caller_with_a_fast_clock() {
 #[test]
 fn a_strict_resent_patch_wins_in_its_site_although_its_id_is_older() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
-    let clock_ms = unix_ms(fixture.story.world.now) - 5_000;
+    let clock_ms = unix_ms(fixture.cluster.world.now) - 5_000;
     let uuid = u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62;
     fixture.patch(EU, json!({"a": 1}));
     let second = WriteRequest {
@@ -379,7 +379,7 @@ fn a_document_that_has_outgrown_its_limit_is_read_and_made_smaller() {
     );
     fixture.patch(EU, json!({"a": null}));
     fixture.patch(EU, json!({"b": null, "e": 1}));
-    fixture.story.wait(1_000);
+    fixture.cluster.wait(1_000);
     fixture.assert_value(json!({"c": text, "d": text, "e": 1}), json!({}));
 }
 
@@ -430,7 +430,7 @@ fn a_waiter_and_the_feed_hear_of_a_merge_that_adds_only_a_conflict() {
         timeout_ms: TIMEOUT_MS,
     }));
     assert_eq!(fixture.call(EU, wait.clone()), Response::Unchanged);
-    fixture.story.world.network.restore_links();
+    fixture.cluster.world.network.restore_links();
     let response = (0..10)
         .map(|_| fixture.call(EU, wait.clone()))
         .find(|response| *response != Response::Unchanged);
@@ -450,14 +450,14 @@ fn a_patch_keeps_the_expiry_and_revives_no_expired_field() {
         ..fixture.request(json!({"city": "Oslo"}))
     };
     fixture.send(0, write);
-    fixture.story.wait(1_000);
+    fixture.cluster.wait(1_000);
     fixture.patch(1, json!({"b": 2}));
     fixture.assert_value(json!({"city": "Oslo", "b": 2}), json!({}));
-    fixture.story.wait(1_000);
+    fixture.cluster.wait(1_000);
     fixture.assert_value(Value::Null, json!({}));
     assert!(!fixture.is_indexed(0, "Oslo"));
     fixture.patch(2, json!({"c": 3}));
-    fixture.story.wait(30_000);
+    fixture.cluster.wait(30_000);
     fixture.assert_value(json!({"c": 3}), json!({}));
 }
 
@@ -475,7 +475,7 @@ fn a_deleted_or_expired_document_leaves_the_disks_and_an_empty_one_stays() {
             ..fixture.request(last)
         };
         fixture.send(1, write);
-        fixture.story.wait(90_000);
+        fixture.cluster.wait(90_000);
         assert_eq!(fixture.nodes_with_rows(Table::Objects).len(), holders, "{ttl_ms:?}");
         assert!(fixture.nodes_with_rows(Table::Index).is_empty());
     }
@@ -492,7 +492,7 @@ fn a_write_for_all_sites_reads_all_sites() {
             ..fixture.request(json!({"city": null}))
         };
         fixture.patch(US, json!({"city": "Oslo"}));
-        fixture.story.world.network.restore_links();
+        fixture.cluster.world.network.restore_links();
         if is_conditional {
             (write.context, write.condition) = (context, Condition::IfMatch);
             let response = fixture.call(EU, Request::Put(write));

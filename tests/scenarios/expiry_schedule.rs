@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_core::storage::{RecordKey, Table, format};
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
 };
@@ -16,7 +16,7 @@ use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response, WriteRe
 const BUCKET: &str = "sessions";
 const TIMEOUT_MS: u32 = 5_000;
 
-fn story(seed: u64, mode: Mode) -> Story {
+fn cluster_with_bucket(seed: u64, mode: Mode) -> TestCluster {
     let mut options = Options::fault_free(seed);
     options.anti_entropy.audit_pause = Duration::from_hours(1);
     options.anti_entropy.interval = Duration::from_hours(1);
@@ -24,28 +24,28 @@ fn story(seed: u64, mode: Mode) -> Story {
     options.limits.gc_interval = Duration::from_secs(5);
     // Pages have eight rows.
     options.limits.replica_keys_max = 64;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     let options = BucketOptions {
         mode: Some(mode),
         ..BucketOptions::default()
     };
     expect_ok(
-        &mut story,
+        &mut cluster,
         BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS),
     );
-    story.wait(2_000);
-    story
+    cluster.wait(2_000);
+    cluster
 }
 
-fn expect_ok(story: &mut Story, request: Request) {
-    let response = story.request(0, request, TIMEOUT_MS);
+fn expect_ok(cluster: &mut TestCluster, request: Request) {
+    let response = cluster.request(0, request, TIMEOUT_MS);
     assert!(
         matches!(response, Some(Response::Bucket(_) | Response::Written(_))),
         "{response:?}"
     );
 }
 
-fn put(story: &mut Story, keys: Range<u128>, ttl_ms: Option<u64>) {
+fn put(cluster: &mut TestCluster, keys: Range<u128>, ttl_ms: Option<u64>) {
     for number in keys {
         let write = WriteRequest {
             bucket: BUCKET.to_owned(),
@@ -56,14 +56,14 @@ fn put(story: &mut Story, keys: Range<u128>, ttl_ms: Option<u64>) {
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         };
-        expect_ok(story, Request::Put(write));
+        expect_ok(cluster, Request::Put(write));
     }
-    story.wait(500);
+    cluster.wait(500);
 }
 
 /// Counts the keys of a table on all nodes.
-fn row_count(story: &Story, table: Table) -> usize {
-    story
+fn row_count(cluster: &TestCluster, table: Table) -> usize {
+    cluster
         .world
         .processes
         .iter()
@@ -71,8 +71,8 @@ fn row_count(story: &Story, table: Table) -> usize {
         .sum()
 }
 
-fn values_read(story: &Story) -> usize {
-    story
+fn values_read(cluster: &TestCluster) -> usize {
+    cluster
         .world
         .processes
         .iter()
@@ -82,35 +82,35 @@ fn values_read(story: &Story) -> usize {
 
 #[test]
 fn housekeeping_reads_only_what_is_due() {
-    let mut story = story(610, Mode::Siblings);
-    put(&mut story, 0..200, None);
-    assert_eq!(row_count(&story, Table::DueWork), 0);
-    put(&mut story, 200..400, Some(86_400_000));
-    put(&mut story, 400..410, Some(1_000));
-    let before = values_read(&story);
-    story.wait(40_000);
-    assert_eq!(row_count(&story, Table::Objects), 3 * 400);
-    assert_eq!(row_count(&story, Table::DueWork), 3 * 200);
-    let after = values_read(&story);
+    let mut cluster = cluster_with_bucket(610, Mode::Siblings);
+    put(&mut cluster, 0..200, None);
+    assert_eq!(row_count(&cluster, Table::DueWork), 0);
+    put(&mut cluster, 200..400, Some(86_400_000));
+    put(&mut cluster, 400..410, Some(1_000));
+    let before = values_read(&cluster);
+    cluster.wait(40_000);
+    assert_eq!(row_count(&cluster, Table::Objects), 3 * 400);
+    assert_eq!(row_count(&cluster, Table::DueWork), 3 * 200);
+    let after = values_read(&cluster);
     assert!(
         after - before < 3 * 10 * 10,
         "{} values were read",
         after - before
     );
-    story.wait(70_000);
-    assert_eq!(values_read(&story), after, "at rest");
+    cluster.wait(70_000);
+    assert_eq!(values_read(&cluster), after, "at rest");
 }
 
 #[test]
 fn values_expire_after_a_restart_with_an_owner_down() {
     for mode in [Mode::Siblings, Mode::Strong] {
-        let mut story = story(611, mode);
-        put(&mut story, 0..60, Some(5_000));
-        story.world.crash(0, None);
-        story.world.crash(1, None);
-        story.world.start(1);
-        story.wait(28_000);
-        for process in &story.world.processes[1..] {
+        let mut cluster = cluster_with_bucket(611, mode);
+        put(&mut cluster, 0..60, Some(5_000));
+        cluster.world.crash(0, None);
+        cluster.world.crash(1, None);
+        cluster.world.start(1);
+        cluster.wait(28_000);
+        for process in &cluster.world.processes[1..] {
             for (key, bytes) in process.disk.objects().unwrap() {
                 let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
                 assert!(
@@ -120,10 +120,10 @@ fn values_expire_after_a_restart_with_an_owner_down() {
                 );
             }
         }
-        story.world.start(0);
-        story.wait(60_000);
+        cluster.world.start(0);
+        cluster.wait(60_000);
         assert_eq!(
-            row_count(&story, Table::Objects) + row_count(&story, Table::DueWork),
+            row_count(&cluster, Table::Objects) + row_count(&cluster, Table::DueWork),
             0,
             "{mode:?}"
         );
@@ -132,15 +132,15 @@ fn values_expire_after_a_restart_with_an_owner_down() {
 
 #[test]
 fn rows_move_with_their_range_and_go_with_their_bucket() {
-    let mut story = story(612, Mode::Siblings);
-    put(&mut story, 0..40, Some(86_400_000));
-    let digest = story.stage(0, &[(NodeChange::Leave, 1)]);
-    assert!(story.ring_request(0, commit(&digest)).is_ok());
-    story.wait_until_settled();
-    story.wait(10_000);
-    assert!(story.world.processes[1].disk.keys(Table::DueWork).is_empty());
-    assert_eq!(row_count(&story, Table::DueWork), 3 * 40);
-    expect_ok(&mut story, BucketChange::Drop.for_bucket(BUCKET).with_timeout(TIMEOUT_MS));
-    story.wait(10_000);
-    assert_eq!(row_count(&story, Table::DueWork), 0);
+    let mut cluster = cluster_with_bucket(612, Mode::Siblings);
+    put(&mut cluster, 0..40, Some(86_400_000));
+    let digest = cluster.stage(0, &[(NodeChange::Leave, 1)]);
+    assert!(cluster.ring_request(0, commit(&digest)).is_ok());
+    cluster.wait_until_settled();
+    cluster.wait(10_000);
+    assert!(cluster.world.processes[1].disk.keys(Table::DueWork).is_empty());
+    assert_eq!(row_count(&cluster, Table::DueWork), 3 * 40);
+    expect_ok(&mut cluster, BucketChange::Drop.for_bucket(BUCKET).with_timeout(TIMEOUT_MS));
+    cluster.wait(10_000);
+    assert_eq!(row_count(&cluster, Table::DueWork), 0);
 }

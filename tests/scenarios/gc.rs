@@ -10,8 +10,8 @@ use quorate_core::{
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::{Event, Payload},
@@ -24,8 +24,8 @@ use quorate_wire::{
 const KEY: u32 = 0;
 
 /// Returns a simulated cluster that collects tombstones as soon as all owners agree.
-pub(super) fn story(seed: u64) -> Story {
-    Story::with(eager_gc_options(seed))
+pub(super) fn eager_gc_cluster(seed: u64) -> TestCluster {
+    TestCluster::with_options(eager_gc_options(seed))
 }
 
 fn eager_gc_options(seed: u64) -> Options {
@@ -36,75 +36,75 @@ fn eager_gc_options(seed: u64) -> Options {
     options
 }
 
-pub(super) fn copy_count(story: &Story) -> usize {
-    let nodes = 0..story.world.processes.len();
+pub(super) fn copy_count(cluster: &TestCluster) -> usize {
+    let nodes = 0..cluster.world.processes.len();
     nodes
-        .filter(|&node| story.world.record(node, KEY).is_some())
+        .filter(|&node| cluster.world.record(node, KEY).is_some())
         .count()
 }
 
 /// Puts a value and deletes it, on all owners.
-fn put_and_delete(story: &mut Story) {
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 3).context();
-    story.delete(b, KEY, seen);
+fn put_and_delete(cluster: &mut TestCluster) {
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    let seen = cluster.get(b, KEY, 3).context();
+    cluster.delete(b, KEY, seen);
 }
 
 #[test]
 fn a_deleted_key_is_forgotten_when_all_owners_agree() {
-    let mut story = story(330);
-    put_and_delete(&mut story);
-    assert_eq!(copy_count(&story), 3);
-    story.wait(15_000);
-    assert_eq!(copy_count(&story), 0);
-    let a = story.owner(KEY, 0);
-    assert_eq!(story.get(a, KEY, 3).ops(), []);
-    story.end();
+    let mut cluster = eager_gc_cluster(330);
+    put_and_delete(&mut cluster);
+    assert_eq!(copy_count(&cluster), 3);
+    cluster.wait(15_000);
+    assert_eq!(copy_count(&cluster), 0);
+    let a = cluster.owner(KEY, 0);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), []);
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
-    let mut story = story(331);
-    let c = story.owner(KEY, 2);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 3).context();
-    story.world.crash(c, None);
-    story.delete(b, KEY, seen);
-    story.wait(60_000);
-    assert_eq!(copy_count(&story), 3, "the one that is down holds the value");
-    story.world.start(c);
-    story.wait(20_000);
-    assert_eq!(copy_count(&story), 0);
-    assert_eq!(story.get(c, KEY, 3).ops(), []);
-    story.end();
+    let mut cluster = eager_gc_cluster(331);
+    let c = cluster.owner(KEY, 2);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    let seen = cluster.get(b, KEY, 3).context();
+    cluster.world.crash(c, None);
+    cluster.delete(b, KEY, seen);
+    cluster.wait(60_000);
+    assert_eq!(copy_count(&cluster), 3, "the one that is down holds the value");
+    cluster.world.start(c);
+    cluster.wait(20_000);
+    assert_eq!(copy_count(&cluster), 0);
+    assert_eq!(cluster.get(c, KEY, 3).ops(), []);
+    cluster.finish();
 }
 
 #[test]
 fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
-    let mut story = story(332);
-    let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
+    let mut cluster = eager_gc_cluster(332);
+    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
-    story.world.crash(other, None);
-    put_and_delete(&mut story);
-    story.wait(60_000);
-    assert_eq!(copy_count(&story), 3);
-    let blocker = |story: &Story| {
-        let first = story.world.processes[owners[0]].machine.as_ref();
+    cluster.world.crash(other, None);
+    put_and_delete(&mut cluster);
+    cluster.wait(60_000);
+    assert_eq!(copy_count(&cluster), 3);
+    let blocker = |cluster: &TestCluster| {
+        let first = cluster.world.processes[owners[0]].machine.as_ref();
         first.unwrap().view().status().gc_blocker
     };
-    let reported = blocker(&story).unwrap();
-    assert_eq!(reported.node, story.world.processes[other].name);
+    let reported = blocker(&cluster).unwrap();
+    assert_eq!(reported.node, cluster.world.processes[other].name);
     assert!((45..=60).contains(&reported.seconds), "{reported:?}");
-    story.world.start(other);
-    story.wait(20_000);
-    assert_eq!(copy_count(&story), 0);
-    assert_eq!(blocker(&story), None);
-    story.end();
+    cluster.world.start(other);
+    cluster.wait(20_000);
+    assert_eq!(copy_count(&cluster), 0);
+    assert_eq!(blocker(&cluster), None);
+    cluster.finish();
 }
 
 /// The slow owner still has the tombstone when the others have none, and may give it back to them.
@@ -112,16 +112,16 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombstone() {
     for slow in 0..3 {
-        let mut story = story(339);
-        put_and_delete(&mut story);
-        let slow = story.owner(KEY, slow);
-        story.world.processes[slow].disk.set_slow(true);
+        let mut cluster = eager_gc_cluster(339);
+        put_and_delete(&mut cluster);
+        let slow = cluster.owner(KEY, slow);
+        cluster.world.processes[slow].disk.set_slow(true);
         let mut has_seen_partial_removal = false;
         for turn in 0..1_000 {
-            story.wait(5);
-            has_seen_partial_removal |= (1..3).contains(&copy_count(&story));
+            cluster.wait(5);
+            has_seen_partial_removal |= (1..3).contains(&copy_count(&cluster));
             let r = [1, 2, 3][turn % 3];
-            let read = story.get(turn % 5, KEY, r);
+            let read = cluster.get(turn % 5, KEY, r);
             assert!(read.code().is_some() || read.ops().is_empty());
             let listing = quorate_wire::KeysRequest {
                 bucket: "default".to_owned(),
@@ -129,17 +129,17 @@ fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombst
                 timeout_ms: 1_000,
                 ..Default::default()
             };
-            let listed = story.request(turn % 5, Request::Keys(listing), 1_000);
+            let listed = cluster.request(turn % 5, Request::Keys(listing), 1_000);
             assert!(
                 matches!(&listed, Some(Response::Keys(page)) if page.items.is_empty()),
                 "{listed:?}"
             );
-            if copy_count(&story) == 0 {
+            if copy_count(&cluster) == 0 {
                 break;
             }
         }
         assert!(has_seen_partial_removal);
-        story.end();
+        cluster.finish();
     }
 }
 
@@ -147,64 +147,64 @@ fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombst
 /// collection arrives.
 #[test]
 fn gc_then_recreate_then_late_message() {
-    let mut story = story(333);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    let old = story.world.stored_record(a, KEY).unwrap();
-    let seen = story.get(b, KEY, 3).context();
-    story.delete(b, KEY, seen.clone());
-    story.wait(15_000);
-    assert_eq!(copy_count(&story), 0);
-    let late = |story: &mut Story, to: usize| {
+    let mut cluster = eager_gc_cluster(333);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    let old = cluster.world.stored_record(a, KEY).unwrap();
+    let seen = cluster.get(b, KEY, 3).context();
+    cluster.delete(b, KEY, seen.clone());
+    cluster.wait(15_000);
+    assert_eq!(copy_count(&cluster), 0);
+    let late = |cluster: &mut TestCluster, to: usize| {
         let message = Message::Replicate {
             id: RpcId(1),
             epoch: RingEpoch::FIRST,
-            key: story.world.layout.record_keys[0].clone(),
+            key: cluster.world.layout.record_keys[0].clone(),
             record: old.clone(),
             gc_epoch: GcEpoch::ZERO,
         };
         let payload = Payload::Plain(Box::new(message));
-        let at = story.world.now;
+        let at = cluster.world.now;
         let event = Event::Deliver {
             from: a,
             to,
             payload,
         };
-        story.world.queue.push(at, event);
-        story.wait(1_000);
+        cluster.world.queue.push(at, event);
+        cluster.wait(1_000);
     };
-    late(&mut story, b);
-    assert_eq!(copy_count(&story), 0, "nobody takes it in");
-    let (new, _) = story.put(b, KEY, None);
-    late(&mut story, a);
-    assert_eq!(story.get(a, KEY, 3).ops(), [new]);
+    late(&mut cluster, b);
+    assert_eq!(copy_count(&cluster), 0, "nobody takes it in");
+    let (new, _) = cluster.put(b, KEY, None);
+    late(&mut cluster, a);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [new]);
     // A context from before the garbage collection replaces only what it has seen.
-    let (second, response) = story.put(a, KEY, Some(seen));
+    let (second, response) = cluster.put(a, KEY, Some(seen));
     assert_eq!(response.ops(), [new, second]);
-    story.end();
+    cluster.finish();
 }
 
 /// The commit of a garbage collection reaches only one owner. The others collect the tombstone later.
 #[test]
 fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
-    let mut story = story(334);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    put_and_delete(&mut story);
-    while !story.world.collected.contains_key(&true) {
-        story.world.step();
+    let mut cluster = eager_gc_cluster(334);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    put_and_delete(&mut cluster);
+    while !cluster.world.collected.contains_key(&true) {
+        cluster.world.step();
     }
-    story.world.crash(b, None);
-    story.world.crash(c, None);
-    story.wait(10_000);
-    assert_eq!(copy_count(&story), 2);
-    story.world.start(b);
-    story.world.start(c);
-    story.wait(30_000);
-    assert_eq!(copy_count(&story), 0);
-    assert_eq!(story.get(b, KEY, 3).ops(), []);
-    story.end();
+    cluster.world.crash(b, None);
+    cluster.world.crash(c, None);
+    cluster.wait(10_000);
+    assert_eq!(copy_count(&cluster), 2);
+    cluster.world.start(b);
+    cluster.world.start(c);
+    cluster.wait(30_000);
+    assert_eq!(copy_count(&cluster), 0);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), []);
+    cluster.finish();
 }
 
 /// A write that arrives while the key's tombstone is being collected is not lost.
@@ -212,30 +212,30 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_meets_its_keys_gc_stays() {
     for (seed, position) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
-        let mut story = story(seed);
-        let a = story.owner(KEY, position);
-        put_and_delete(&mut story);
+        let mut cluster = eager_gc_cluster(seed);
+        let a = cluster.owner(KEY, position);
+        put_and_delete(&mut cluster);
         // Each seed sends the write at another moment of the garbage collection round.
         let pause = (seed - 340) * 250_000;
-        let is_gc_waiting = |story: &Story| {
-            story.world.processes.iter().any(|process| {
+        let is_gc_waiting = |cluster: &TestCluster| {
+            cluster.world.processes.iter().any(|process| {
                 let levels = process.gauges().into_iter();
                 let mut levels = levels.filter(|level| level.name == "gc_waiting");
                 levels.any(|level| level.value > 0)
             })
         };
-        while !is_gc_waiting(&story) {
-            story.world.step();
+        while !is_gc_waiting(&cluster) {
+            cluster.world.step();
         }
-        let until = story.world.now + 1_000_000_000 + pause;
-        while story.world.now < until && !story.world.collected.contains_key(&true) {
-            story.world.step();
+        let until = cluster.world.now + 1_000_000_000 + pause;
+        while cluster.world.now < until && !cluster.world.collected.contains_key(&true) {
+            cluster.world.step();
         }
-        let op = story.prepare_write(KEY, false, None, Condition::None);
-        assert_eq!(story.send(a, op).ops().last(), Some(&op));
-        story.wait(20_000);
-        assert_eq!(story.get(a, KEY, 3).ops(), [op]);
-        story.end();
+        let op = cluster.prepare_write(KEY, false, None, Condition::None);
+        assert_eq!(cluster.send(a, op).ops().last(), Some(&op));
+        cluster.wait(20_000);
+        assert_eq!(cluster.get(a, KEY, 3).ops(), [op]);
+        cluster.finish();
     }
 }
 
@@ -243,32 +243,32 @@ fn a_write_that_meets_its_keys_gc_stays() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
-    let mut story = story(335);
-    let owners: Vec<usize> = (0..3).map(|position| story.owner(KEY, position)).collect();
+    let mut cluster = eager_gc_cluster(335);
+    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let mut last = None;
     for round in 0..334 {
         for &node in &owners {
-            story.world.crash(node, None);
-            story.world.start(node);
+            cluster.world.crash(node, None);
+            cluster.world.start(node);
         }
-        story.wait(1_500);
+        cluster.wait(1_500);
         for &node in &owners {
             // Read a fresh context: an older one would bring back compacted version vector entries
             // for a while.
-            let seen = last.map(|_| story.get(node, KEY, 3).context());
-            last = Some(story.put(node, KEY, seen).0);
+            let seen = last.map(|_| cluster.get(node, KEY, 3).context());
+            last = Some(cluster.put(node, KEY, seen).0);
         }
         if round % 8 == 7 {
-            story.wait(12_000);
+            cluster.wait(12_000);
         }
     }
-    let record = story.world.record(owners[0], KEY).unwrap();
+    let record = cluster.world.record(owners[0], KEY).unwrap();
     let entries = record.version_set.version_vector().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
-    assert!(story.world.collected.contains_key(&false));
-    let response = story.get(owners[1], KEY, 3);
+    assert!(cluster.world.collected.contains_key(&false));
+    let response = cluster.get(owners[1], KEY, 3);
     assert_eq!(response.ops(), [last.unwrap()]);
-    story.end();
+    cluster.finish();
 }
 
 /// A node that has left the ring still keeps a hint, and cannot reach the owner.
@@ -276,48 +276,48 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
-    let mut options = story(336).world.options;
+    let mut options = eager_gc_cluster(336).world.options;
     options.spare = 1;
     options.sloppy = true;
-    let mut story = Story::with(options);
-    story.wait(2_000);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    let cut = |story: &mut Story, node: usize, cut: bool| {
-        story.world.network.set_cut(node, c, cut);
-        story.world.network.set_cut(c, node, cut);
+    let mut cluster = TestCluster::with_options(options);
+    cluster.wait(2_000);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    let cut = |cluster: &mut TestCluster, node: usize, cut: bool| {
+        cluster.world.network.set_cut(node, c, cut);
+        cluster.world.network.set_cut(c, node, cut);
     };
-    story.world.isolate(c);
-    story.wait(15_000);
-    let (op, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    let keeps = |node: &usize| story.world.hints_of(*node, KEY).next().is_some();
+    cluster.world.isolate(c);
+    cluster.wait(15_000);
+    let (op, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    let keeps = |node: &usize| cluster.world.hints_of(*node, KEY).next().is_some();
     let leaver = (0..6).find(keeps).expect("there is a fallback");
     for other in (0..6).filter(|other| ![c, leaver].contains(other)) {
-        cut(&mut story, other, false);
+        cut(&mut cluster, other, false);
     }
     let replace = RingRequest::Stage(StagedChange::Replace {
         old: format!("n{}", leaver + 1),
         new: "n6".to_owned(),
     });
-    story.wait(5_000);
-    story.ring_request(a, replace).expect("it is staged");
-    let digest = story.plan_digest(a).expect("a plan");
-    story.ring_request(a, commit(&digest)).expect("it is agreed on");
-    story.wait(10_000);
-    assert_eq!(story.config().phase, Phase::Stable);
-    assert_eq!(story.get(b, KEY, 3).ops(), [op]);
-    let seen = story.get(b, KEY, 3).context();
-    story.delete(b, KEY, seen);
-    story.wait(30_000);
-    assert!(story.world.hints_of(leaver, KEY).next().is_some());
-    assert_eq!(copy_count(&story), 3, "the one who left is waited for");
-    cut(&mut story, leaver, false);
-    story.wait(60_000);
-    assert_eq!(copy_count(&story), 0);
-    assert_eq!(story.get(c, KEY, 3).ops(), []);
-    story.end();
+    cluster.wait(5_000);
+    cluster.ring_request(a, replace).expect("it is staged");
+    let digest = cluster.plan_digest(a).expect("a plan");
+    cluster.ring_request(a, commit(&digest)).expect("it is agreed on");
+    cluster.wait(10_000);
+    assert_eq!(cluster.config().phase, Phase::Stable);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
+    let seen = cluster.get(b, KEY, 3).context();
+    cluster.delete(b, KEY, seen);
+    cluster.wait(30_000);
+    assert!(cluster.world.hints_of(leaver, KEY).next().is_some());
+    assert_eq!(copy_count(&cluster), 3, "the one who left is waited for");
+    cut(&mut cluster, leaver, false);
+    cluster.wait(60_000);
+    assert_eq!(copy_count(&cluster), 0);
+    assert_eq!(cluster.get(c, KEY, 3).ops(), []);
+    cluster.finish();
 }
 
 /// A restore from a backup makes the version numbers of strong keys start from a very high minimum. Garbage
@@ -328,15 +328,15 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
     let bucket = "locks";
     let key = Bytes::from_static(b"0");
     let timeout_ms = 5_000;
-    let mut story = story(338);
-    story.fill_bucket(0, bucket, 3, 1);
+    let mut cluster = eager_gc_cluster(338);
+    cluster.fill_bucket(0, bucket, 3, 1);
     let raise = BucketChange::Set(BucketOptions {
         version_floor: Some(FLOOR),
         ..BucketOptions::default()
     })
     .for_bucket(bucket)
     .with_timeout(timeout_ms);
-    let raised = story.request(0, raise, timeout_ms);
+    let raised = cluster.request(0, raise, timeout_ms);
     assert!(matches!(raised, Some(Response::Bucket(_))), "{raised:?}");
 
     let mut highest = FLOOR;
@@ -351,20 +351,20 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
         };
         let put = Request::Put(write(2 * round, Some(Bytes::new())));
         for request in [put, Request::Delete(write(2 * round + 1, None))] {
-            let Some(Response::Written(written)) = story.request(0, request, timeout_ms) else {
+            let Some(Response::Written(written)) = cluster.request(0, request, timeout_ms) else {
                 panic!("round {round} is not written");
             };
             assert!(written.version > Some(highest), "{written:?}");
             highest = written.version.expect("the key is strong");
         }
-        story.wait(15_000);
+        cluster.wait(15_000);
         let get = Request::Get(GetRequest {
             bucket: bucket.to_owned(),
             key: key.clone(),
             timeout_ms,
             ..GetRequest::default()
         });
-        let got = story.request(0, get, timeout_ms);
+        let got = cluster.request(0, get, timeout_ms);
         let is_collected = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
         assert!(is_collected, "{got:?}");
     }
@@ -376,22 +376,22 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
 fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
     let mut options = eager_gc_options(349);
     options.spare = 1;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     let dead = 4;
     let away = 5;
-    story.world.crash(dead, None);
-    story.world.crash(away, None);
-    story.wait(20_000);
+    cluster.world.crash(dead, None);
+    cluster.world.crash(away, None);
+    cluster.wait(20_000);
     for change in [(NodeChange::Remove, dead), (NodeChange::Weight, 0)] {
-        let digest = story.stage(0, &[change]);
-        story.ring_request(0, commit(&digest)).expect("it is agreed on");
-        story.wait(30_000);
+        let digest = cluster.stage(0, &[change]);
+        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster.wait(30_000);
     }
-    story.world.start(away);
-    story.wait(10_000);
-    let seen = story.put(0, KEY, None).1.context();
-    story.delete(0, KEY, seen);
-    assert!(copy_count(&story) > 0);
-    story.wait(15_000);
-    assert_eq!(copy_count(&story), 0);
+    cluster.world.start(away);
+    cluster.wait(10_000);
+    let seen = cluster.put(0, KEY, None).1.context();
+    cluster.delete(0, KEY, seen);
+    assert!(copy_count(&cluster) > 0);
+    cluster.wait(15_000);
+    assert_eq!(copy_count(&cluster), 0);
 }

@@ -41,7 +41,7 @@
 //! half of case 27): the node then mints a dot without knowing its previous one. For such runs, use
 //! `--extras lying_disk`.
 
-use quorate_sim::{Options, story::Story};
+use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
 mod access;
@@ -90,30 +90,30 @@ const KEY: u32 = 0;
 
 #[test]
 fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
-    let mut story = Story::begin(1);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let (first, _) = story.put(a, KEY, None);
-    let (second, _) = story.put(b, KEY, None);
-    let both = story.get(a, KEY, 2);
+    let mut cluster = TestCluster::new(1);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let (first, _) = cluster.put(a, KEY, None);
+    let (second, _) = cluster.put(b, KEY, None);
+    let both = cluster.get(a, KEY, 2);
     assert_eq!(both.ops(), [first, second]);
-    let (third, response) = story.put(b, KEY, Some(both.context()));
+    let (third, response) = cluster.put(b, KEY, Some(both.context()));
     assert_eq!(response.ops(), [third]);
-    assert_eq!(story.get(a, KEY, 2).ops(), [third]);
-    story.end();
+    assert_eq!(cluster.get(a, KEY, 2).ops(), [third]);
+    cluster.finish();
 }
 
 #[test]
 fn a_stale_context_replaces_only_what_it_had_seen() {
-    let mut story = Story::begin(2);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    let stale = story.get(b, KEY, 2).context();
-    let (second, _) = story.put(a, KEY, Some(stale.clone()));
-    let (third, _) = story.put(b, KEY, Some(stale));
-    assert_eq!(story.get(a, KEY, 3).ops(), [second, third]);
-    story.end();
+    let mut cluster = TestCluster::new(2);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    let stale = cluster.get(b, KEY, 2).context();
+    let (second, _) = cluster.put(a, KEY, Some(stale.clone()));
+    let (third, _) = cluster.put(b, KEY, Some(stale));
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [second, third]);
+    cluster.finish();
 }
 
 #[test]
@@ -123,211 +123,211 @@ fn a_retry_storm_with_lost_answers_applies_a_write_once() {
         let mut options = Options::fault_free(seed);
         options.net.client_loss = 400_000;
         options.net.loss = 100_000;
-        let mut story = Story::with(options);
-        let op = story.prepare_write(KEY, false, None, Condition::None);
+        let mut cluster = TestCluster::with_options(options);
+        let op = cluster.prepare_write(KEY, false, None, Condition::None);
         for round in 0..12 {
-            let node = story.owner(KEY, round % 3);
-            story.start_write(node, op);
-            story.wait(3);
+            let node = cluster.owner(KEY, round % 3);
+            cluster.start_write(node, op);
+            cluster.wait(3);
         }
-        story.wait(5_000);
-        story.world.network.heal();
-        let a = story.owner(KEY, 0);
-        assert_eq!(story.get(a, KEY, 3).ops(), [op]);
-        story.end();
+        cluster.wait(5_000);
+        cluster.world.network.heal();
+        let a = cluster.owner(KEY, 0);
+        assert_eq!(cluster.get(a, KEY, 3).ops(), [op]);
+        cluster.finish();
     }
 }
 
 #[test]
 fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
-    let mut story = Story::begin(3);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 2).context();
-    let (second, _) = story.put(b, KEY, Some(seen));
-    let again = story.send(c, first);
+    let mut cluster = TestCluster::new(3);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    let (first, _) = cluster.put(a, KEY, None);
+    let seen = cluster.get(a, KEY, 2).context();
+    let (second, _) = cluster.put(b, KEY, Some(seen));
+    let again = cluster.send(c, first);
     assert_eq!(again.ops(), [second], "the retry is told what is live now");
-    assert_eq!(story.get(a, KEY, 3).ops(), [second]);
-    story.end();
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [second]);
+    cluster.finish();
 }
 
 #[test]
 fn a_retry_at_a_node_that_missed_everything_is_recognised() {
-    let mut story = Story::begin(13);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let c = story.owner(KEY, 2);
-    story.world.isolate(c);
-    let (first, _) = story.put(a, KEY, None);
-    let seen = story.get(a, KEY, 2).context();
-    let (second, _) = story.put(b, KEY, Some(seen));
-    story.world.network.restore_links();
-    let again = story.send(c, first);
+    let mut cluster = TestCluster::new(13);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let c = cluster.owner(KEY, 2);
+    cluster.world.isolate(c);
+    let (first, _) = cluster.put(a, KEY, None);
+    let seen = cluster.get(a, KEY, 2).context();
+    let (second, _) = cluster.put(b, KEY, Some(seen));
+    cluster.world.network.restore_links();
+    let again = cluster.send(c, first);
     assert_eq!(again.ops(), [second], "it asked the others first");
-    assert_eq!(story.world.history.op(first).dots.len(), 1, "minted once");
-    story.end();
+    assert_eq!(cluster.world.history.op(first).dots.len(), 1, "minted once");
+    cluster.finish();
 }
 
 #[test]
 fn a_coordinator_that_forgot_the_key_does_not_reuse_its_dots() {
-    let mut story = Story::begin(4);
-    let a = story.owner(KEY, 0);
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
-    assert!(story.world.lose_record(a, KEY), "the record was there");
-    let (second, _) = story.put(a, KEY, None);
-    assert_eq!(story.get(a, KEY, 3).ops(), [first, second]);
-    story.end();
+    let mut cluster = TestCluster::new(4);
+    let a = cluster.owner(KEY, 0);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    assert!(cluster.world.lose_record(a, KEY), "the record was there");
+    let (second, _) = cluster.put(a, KEY, None);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [first, second]);
+    cluster.finish();
 }
 
 #[test]
 fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
-    let mut story = Story::begin(5);
-    let a = story.owner(KEY, 0);
-    story.put(a, KEY, None);
-    story.wait(1_000);
+    let mut cluster = TestCluster::new(5);
+    let a = cluster.owner(KEY, 0);
+    cluster.put(a, KEY, None);
+    cluster.wait(1_000);
     // The coordinator's own sync is so slow that the other two replicas acknowledge before it.
-    story.world.processes[a].disk.set_slow(true);
-    let seen = story.get(a, KEY, 2).context();
-    let (second, response) = story.put(a, KEY, Some(seen));
+    cluster.world.processes[a].disk.set_slow(true);
+    let seen = cluster.get(a, KEY, 2).context();
+    let (second, response) = cluster.put(a, KEY, Some(seen));
     assert_eq!(response.ops(), [second]);
-    story.world.crash(a, None);
-    story.world.processes[a].disk.set_slow(false);
-    story.world.start(a);
-    story.wait(3_000);
-    let (third, _) = story.put(a, KEY, None);
-    assert_eq!(story.get(a, KEY, 3).ops(), [second, third]);
-    story.end();
+    cluster.world.crash(a, None);
+    cluster.world.processes[a].disk.set_slow(false);
+    cluster.world.start(a);
+    cluster.wait(3_000);
+    let (third, _) = cluster.put(a, KEY, None);
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [second, third]);
+    cluster.finish();
 }
 
 #[test]
 fn a_failed_write_surfaces_later_but_stays() {
-    let mut story = Story::begin(6);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.world.isolate(a);
-    let (op, response) = story.put(a, KEY, None);
+    let mut cluster = TestCluster::new(6);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.world.isolate(a);
+    let (op, response) = cluster.put(a, KEY, None);
     assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
     assert_eq!(
-        story.get(b, KEY, 2).ops(),
+        cluster.get(b, KEY, 2).ops(),
         [],
         "nobody else has heard of it"
     );
-    story.world.network.restore_links();
-    story.wait(10_000);
-    assert_eq!(story.get(b, KEY, 3).ops(), [op]);
-    story.world.isolate(a);
+    cluster.world.network.restore_links();
+    cluster.wait(10_000);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
+    cluster.world.isolate(a);
     assert_eq!(
-        story.get(b, KEY, 2).ops(),
+        cluster.get(b, KEY, 2).ops(),
         [op],
         "what was read once is read again"
     );
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 fn a_corrupt_record_is_not_an_absent_one() {
-    let mut story = Story::begin(7);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let (first, _) = story.put(b, KEY, None);
-    story.wait(1_000);
-    assert!(story.world.corrupt(a, KEY), "the record was there");
-    let (_, response) = story.put_if(a, KEY, None, Condition::IfAbsent);
+    let mut cluster = TestCluster::new(7);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let (first, _) = cluster.put(b, KEY, None);
+    cluster.wait(1_000);
+    assert!(cluster.world.corrupt(a, KEY), "the record was there");
+    let (_, response) = cluster.put_if(a, KEY, None, Condition::IfAbsent);
     assert_eq!(response.code(), Some(ErrorCode::Conflict));
-    assert_eq!(story.get(a, KEY, 2).ops(), [first]);
-    let (second, _) = story.put(a, KEY, None);
-    assert_eq!(story.get(b, KEY, 3).ops(), [first, second]);
-    story.end();
+    assert_eq!(cluster.get(a, KEY, 2).ops(), [first]);
+    let (second, _) = cluster.put(a, KEY, None);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second]);
+    cluster.finish();
 }
 
 #[test]
 fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
-    let mut story = Story::begin(8);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 2);
-    story.put(a, KEY, None);
-    story.wait(1_000);
-    story.world.crash(b, None);
-    let seen = story.get(a, KEY, 2).context();
-    story.delete(a, KEY, seen);
-    assert_eq!(story.get(a, KEY, 2).ops(), []);
-    story.world.start(b);
-    story.wait(10_000);
-    assert_eq!(story.get(b, KEY, 2).ops(), []);
-    assert_eq!(story.get(b, KEY, 3).ops(), []);
-    story.end();
+    let mut cluster = TestCluster::new(8);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 2);
+    cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.crash(b, None);
+    let seen = cluster.get(a, KEY, 2).context();
+    cluster.delete(a, KEY, seen);
+    assert_eq!(cluster.get(a, KEY, 2).ops(), []);
+    cluster.world.start(b);
+    cluster.wait(10_000);
+    assert_eq!(cluster.get(b, KEY, 2).ops(), []);
+    assert_eq!(cluster.get(b, KEY, 3).ops(), []);
+    cluster.finish();
 }
 
 #[test]
 fn a_clock_in_the_future_dooms_nobody() {
-    let mut story = Story::begin(9);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.world.processes[a]
+    let mut cluster = TestCluster::new(9);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.world.processes[a]
         .clock
         .set_offset(1_000 * 3_600 * 1_000);
-    story.put(a, KEY, None);
-    let seen = story.get(b, KEY, 2).context();
-    let (second, _) = story.put(b, KEY, Some(seen));
-    assert_eq!(story.get(a, KEY, 3).ops(), [second]);
-    story.end();
+    cluster.put(a, KEY, None);
+    let seen = cluster.get(b, KEY, 2).context();
+    let (second, _) = cluster.put(b, KEY, Some(seen));
+    assert_eq!(cluster.get(a, KEY, 3).ops(), [second]);
+    cluster.finish();
 }
 
 #[test]
 fn everything_acknowledged_survives_a_power_cut_of_all_nodes() {
-    let mut story = Story::begin(10);
-    let a = story.owner(KEY, 0);
-    let (op, _) = story.put(a, KEY, None);
+    let mut cluster = TestCluster::new(10);
+    let a = cluster.owner(KEY, 0);
+    let (op, _) = cluster.put(a, KEY, None);
     for node in 0..5 {
-        story.world.crash(node, None);
+        cluster.world.crash(node, None);
     }
     for node in 0..5 {
-        story.world.start(node);
+        cluster.world.start(node);
     }
-    story.wait(10_000);
-    assert_eq!(story.get(a, KEY, 2).ops(), [op]);
-    story.end();
+    cluster.wait(10_000);
+    assert_eq!(cluster.get(a, KEY, 2).ops(), [op]);
+    cluster.finish();
 }
 
 #[test]
 fn a_failed_sync_stops_the_node_and_loses_nothing() {
-    let mut story = Story::begin(11);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let (first, _) = story.put(a, KEY, None);
-    story.world.processes[b].disk.fail_next_sync();
-    let (second, response) = story.put(a, KEY, None);
+    let mut cluster = TestCluster::new(11);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.world.processes[b].disk.fail_next_sync();
+    let (second, response) = cluster.put(a, KEY, None);
     assert_eq!(response.ops(), [first, second], "two of three are enough");
-    story.wait(100);
+    cluster.wait(100);
     assert!(
-        story.world.processes[b].machine.is_none(),
+        cluster.world.processes[b].machine.is_none(),
         "it must not go on"
     );
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 fn two_racing_conditional_writes_never_leave_one_value_for_two_oks() {
-    let mut story = Story::begin(12);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    story.wait(1_000);
-    let seen = story.get(a, KEY, 3).context();
-    let first = story.prepare_write(KEY, false, Some(seen.clone()), Condition::IfMatch);
-    let second = story.prepare_write(KEY, false, Some(seen), Condition::IfMatch);
-    let one = story.start_write(a, first);
-    let two = story.start_write(b, second);
-    let failed = [story.await_result(one), story.await_result(two)].map(|response| response.code());
-    let live = story.get(a, KEY, 3).ops();
+    let mut cluster = TestCluster::new(12);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    let seen = cluster.get(a, KEY, 3).context();
+    let first = cluster.prepare_write(KEY, false, Some(seen.clone()), Condition::IfMatch);
+    let second = cluster.prepare_write(KEY, false, Some(seen), Condition::IfMatch);
+    let one = cluster.start_write(a, first);
+    let two = cluster.start_write(b, second);
+    let failed = [cluster.await_result(one), cluster.await_result(two)].map(|response| response.code());
+    let live = cluster.get(a, KEY, 3).ops();
     match failed {
         [None, None] => assert_eq!(live, [first, second]),
         [None, Some(ErrorCode::Conflict)] => assert_eq!(live, [first]),
         [Some(ErrorCode::Conflict), None] => assert_eq!(live, [second]),
         other => panic!("{other:?}"),
     }
-    story.end();
+    cluster.finish();
 }

@@ -5,35 +5,35 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_sim::{Options, story::Story};
+use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Defect, ReplicaDifference};
 
 const KEY: u32 = 0;
 const HOUR: Duration = Duration::from_hours(1);
 
 /// Returns a cluster that, after its start, neither compares Merkle trees nor scrubs for an hour.
-fn without_background_repair(seed: u64) -> Story {
+fn without_background_repair(seed: u64) -> TestCluster {
     let mut options = Options::fault_free(seed);
     options.anti_entropy.interval = HOUR;
     options.anti_entropy.audit_pause = HOUR;
-    Story::with(options)
+    TestCluster::with_options(options)
 }
 
-fn scrub(story: &mut Story, node: usize) {
-    let machine = story.world.processes[node].machine.as_mut();
+fn scrub(cluster: &mut TestCluster, node: usize) {
+    let machine = cluster.world.processes[node].machine.as_mut();
     let requested = machine.expect("it runs").scrub(true).requested;
-    story.world.handle_outputs(node);
-    story.wait(2_000);
-    let machine = story.world.processes[node].machine.as_mut();
+    cluster.world.handle_outputs(node);
+    cluster.wait(2_000);
+    let machine = cluster.world.processes[node].machine.as_mut();
     let progress = machine.expect("it runs").scrub(false);
     assert!(requested <= progress.fulfilled, "{progress:?}");
 }
 
-fn verify(story: &mut Story) -> Vec<ReplicaDifference> {
+fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
     let mut after = Bytes::new();
     let mut found = Vec::new();
     loop {
-        let page = story.world.verify_page(after).expect("an answer");
+        let page = cluster.world.verify_page(after).expect("an answer");
         assert!(page.silent.is_empty() && page.unlistable_nodes.is_empty());
         found.extend(page.differences);
         match page.next {
@@ -46,69 +46,69 @@ fn verify(story: &mut Story) -> Vec<ReplicaDifference> {
 /// The cache hides damage to the disk. A scrub reads the disk.
 #[test]
 fn a_scrub_finds_damage_behind_what_is_remembered() {
-    let mut story = without_background_repair(71);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    let (first, _) = story.put(a, KEY, None);
-    story.wait(1_000);
+    let mut cluster = without_background_repair(71);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    let (first, _) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
     // A record that the engine cannot list is left to the comparisons, which sleep here.
-    assert!(story.world.flip_bit(b, KEY), "the record was there");
-    assert!(story.world.record(b, KEY).is_none(), "it is unreadable");
-    assert_eq!(story.get(b, KEY, 1).ops(), [first], "as remembered");
-    scrub(&mut story, b);
-    assert!(story.world.record(b, KEY).is_some(), "it was repaired");
-    let repaired = story.world.processes[b]
+    assert!(cluster.world.flip_bit(b, KEY), "the record was there");
+    assert!(cluster.world.record(b, KEY).is_none(), "it is unreadable");
+    assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "as remembered");
+    scrub(&mut cluster, b);
+    assert!(cluster.world.record(b, KEY).is_some(), "it was repaired");
+    let repaired = cluster.world.processes[b]
         .machine
         .as_ref()
         .map(|node| node.view().repaired_records());
     assert_eq!(repaired, Some(1));
-    story.end();
+    cluster.finish();
 }
 
 /// A scrub requested while another pass is running is fulfilled only by a new, complete pass.
 #[test]
 fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
-    let mut story = without_background_repair(72);
-    let a = story.owner(KEY, 0);
-    let machine = story.world.processes[a].machine.as_mut().expect("it runs");
+    let mut cluster = without_background_repair(72);
+    let a = cluster.owner(KEY, 0);
+    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
     let requests = [(); 3].map(|()| machine.scrub(true).requested);
-    story.world.handle_outputs(a);
-    story.wait(2_000);
-    let machine = story.world.processes[a].machine.as_mut().expect("it runs");
+    cluster.world.handle_outputs(a);
+    cluster.wait(2_000);
+    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
     assert_eq!(machine.scrub(false).fulfilled, requests[2]);
-    story.end();
+    cluster.finish();
 }
 
 /// `verify` finds each kind of difference on the right node, and nothing else.
 #[test]
 fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
-    let mut story = without_background_repair(174);
-    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
+    let mut cluster = without_background_repair(174);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let others: Vec<u32> = (1..200)
-        .filter(|key| (0..3).all(|position| owners.contains(&story.owner(*key, position))))
+        .filter(|key| (0..3).all(|position| owners.contains(&cluster.owner(*key, position))))
         .take(2)
         .collect();
     let keys = [KEY, others[0], others[1]];
     for key in keys {
-        let node = story.owner(key, 0);
-        story.put(node, key, None);
+        let node = cluster.owner(key, 0);
+        cluster.put(node, key, None);
     }
-    story.wait(1_000);
-    assert_eq!(verify(&mut story), []);
-    let old = story.world.stored_record(owners[2], KEY).expect("it is there");
-    let node = story.owner(KEY, 0);
-    story.put(node, KEY, None);
-    story.wait(1_000);
-    story.world.revert_record(owners[2], KEY, old);
-    assert!(story.world.flip_bit(owners[0], keys[1]));
-    assert!(story.world.lose_record(owners[1], keys[2]));
-    let mut found: Vec<(Defect, Bytes, String)> = verify(&mut story)
+    cluster.wait(1_000);
+    assert_eq!(verify(&mut cluster), []);
+    let old = cluster.world.stored_record(owners[2], KEY).expect("it is there");
+    let node = cluster.owner(KEY, 0);
+    cluster.put(node, KEY, None);
+    cluster.wait(1_000);
+    cluster.world.revert_record(owners[2], KEY, old);
+    assert!(cluster.world.flip_bit(owners[0], keys[1]));
+    assert!(cluster.world.lose_record(owners[1], keys[2]));
+    let mut found: Vec<(Defect, Bytes, String)> = verify(&mut cluster)
         .into_iter()
         .map(|difference| (difference.defect, difference.key, difference.node))
         .collect();
     found.sort_unstable();
-    let key = |at: usize| story.world.workload.keys()[keys[at] as usize].clone();
-    let name = |at: usize| story.world.processes[owners[at]].name.clone();
+    let key = |at: usize| cluster.world.workload.keys()[keys[at] as usize].clone();
+    let name = |at: usize| cluster.world.processes[owners[at]].name.clone();
     assert_eq!(
         found,
         [
@@ -122,15 +122,15 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
 /// `verify` names a node that is down, and reports no differences for it.
 #[test]
 fn verify_names_who_is_away() {
-    let mut story = without_background_repair(74);
-    let a = story.owner(KEY, 0);
-    let b = story.owner(KEY, 1);
-    story.put(a, KEY, None);
-    story.world.crash(b, None);
-    story.wait(10_000);
-    let name = story.world.processes[b].name.clone();
+    let mut cluster = without_background_repair(74);
+    let a = cluster.owner(KEY, 0);
+    let b = cluster.owner(KEY, 1);
+    cluster.put(a, KEY, None);
+    cluster.world.crash(b, None);
+    cluster.wait(10_000);
+    let name = cluster.world.processes[b].name.clone();
     let page = loop {
-        if let Some(page) = story.world.verify_page(Bytes::new()) {
+        if let Some(page) = cluster.world.verify_page(Bytes::new()) {
             break page;
         }
     };

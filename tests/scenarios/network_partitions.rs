@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use quorate_sim::{Options, clients::history::OpIndex, faults::nemesis::Fault, story::Story};
+use quorate_sim::{Options, clients::history::OpIndex, faults::nemesis::Fault, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 
 const MS: u64 = 1_000_000;
@@ -14,16 +14,16 @@ const LOCK_BUCKET: &str = "locks";
 type Links = Vec<(usize, usize)>;
 
 /// Returns a cluster in which every key has a value on all its replicas, and the puts of these values.
-fn filled_cluster(seed: u64) -> (Story, Vec<OpIndex>) {
+fn filled_cluster(seed: u64) -> (TestCluster, Vec<OpIndex>) {
     let mut options = Options::fault_free(seed);
     options.nodes = NODES;
     options.sloppy = true;
     options.workload.keys = KEYS as usize;
     options.workload.timeout = Duration::from_secs(5);
-    let mut story = Story::with(options);
-    let old = (0..KEYS).map(|key| story.put(0, key, None).0).collect();
-    story.wait(1_000);
-    (story, old)
+    let mut cluster = TestCluster::with_options(options);
+    let old = (0..KEYS).map(|key| cluster.put(0, key, None).0).collect();
+    cluster.wait(1_000);
+    (cluster, old)
 }
 
 fn one_way_links(from: &[usize], to: &[usize]) -> Links {
@@ -35,14 +35,14 @@ fn links_between(one: &[usize], other: &[usize]) -> Links {
     [one_way_links(one, other), one_way_links(other, one)].concat()
 }
 
-fn cut(story: &mut Story, links: &Links) {
-    story
+fn cut(cluster: &mut TestCluster, links: &Links) {
+    cluster
         .world
         .inject(Fault::Partition(links.clone(), 60_000 * MS));
 }
 
-fn owners(story: &Story, key: u32) -> [usize; 3] {
-    [0, 1, 2].map(|position| story.owner(key, position))
+fn owners(cluster: &TestCluster, key: u32) -> [usize; 3] {
+    [0, 1, 2].map(|position| cluster.owner(key, position))
 }
 
 /// During the network partition, every node still reaches one other node. So it accepts every sloppy write,
@@ -59,134 +59,134 @@ fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
     ];
     let mut unknown = 0;
     for (seed, links) in (600..).zip(cuts) {
-        let (mut story, old) = filled_cluster(seed);
-        cut(&mut story, &links);
-        story.wait(3_000);
+        let (mut cluster, old) = filled_cluster(seed);
+        cut(&mut cluster, &links);
+        cluster.wait(3_000);
         for (key, old) in (0..KEYS).zip(old) {
             for node in 0..NODES {
                 let is_cut = |owner: &usize| {
                     links.contains(&(node, *owner)) || links.contains(&(*owner, node))
                 };
-                let began = story.world.now;
-                let response = story.get(node, key, 2);
-                if owners(&story, key).iter().all(is_cut) {
+                let began = cluster.world.now;
+                let response = cluster.get(node, key, 2);
+                if owners(&cluster, key).iter().all(is_cut) {
                     assert_eq!(response.code(), Some(ErrorCode::Unavailable));
                     unknown += 1;
                 } else {
                     assert_eq!(response.ops(), [old], "seed {seed}, key {key}, node {node}");
                 }
-                assert!(story.world.now - began < 100 * MS);
+                assert!(cluster.world.now - began < 100 * MS);
             }
             let node = key as usize % NODES;
-            let began = story.world.now;
-            let (new, response) = story.put(node, key, None);
+            let began = cluster.world.now;
+            let (new, response) = cluster.put(node, key, None);
             assert!(response.ops().contains(&new));
-            assert!(story.get(node, key, 2).ops().contains(&new));
-            assert!(story.world.now - began < 200 * MS);
+            assert!(cluster.get(node, key, 2).ops().contains(&new));
+            assert!(cluster.world.now - began < 200 * MS);
         }
-        story.end();
+        cluster.finish();
     }
     assert!(unknown > 0, "some side had no replica of some key");
 }
 
 #[test]
 fn a_read_that_begins_with_the_network_partition_is_answered() {
-    let (mut story, old) = filled_cluster(610);
-    let [a, b, c] = owners(&story, 0);
-    cut(&mut story, &links_between(&[a], &[b, c]));
-    assert_eq!(story.get(a, 0, 2).ops(), [old[0]]);
-    story.end();
+    let (mut cluster, old) = filled_cluster(610);
+    let [a, b, c] = owners(&cluster, 0);
+    cut(&mut cluster, &links_between(&[a], &[b, c]));
+    assert_eq!(cluster.get(a, 0, 2).ops(), [old[0]]);
+    cluster.finish();
 }
 
 /// A delete removes only what its client has seen, so a hinted tombstone does not prove the key is gone.
 #[test]
 fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
-    let (mut story, old) = filled_cluster(611);
-    let owners = owners(&story, 0);
+    let (mut cluster, old) = filled_cluster(611);
+    let owners = owners(&cluster, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| !owners.contains(node)).collect();
-    cut(&mut story, &links_between(&owners, &others));
-    story.wait(3_000);
-    let (_, response) = story.put(others[0], 0, None);
-    story.delete(others[1], 0, response.context());
+    cut(&mut cluster, &links_between(&owners, &others));
+    cluster.wait(3_000);
+    let (_, response) = cluster.put(others[0], 0, None);
+    cluster.delete(others[1], 0, response.context());
     for node in others.iter().copied() {
-        assert_eq!(story.get(node, 0, 2).code(), Some(ErrorCode::Unavailable));
+        assert_eq!(cluster.get(node, 0, 2).code(), Some(ErrorCode::Unavailable));
     }
-    let (_, response) = story.put_if(others[0], 0, None, Condition::IfAbsent);
+    let (_, response) = cluster.put_if(others[0], 0, None, Condition::IfAbsent);
     assert_eq!(response.code(), Some(ErrorCode::Unavailable));
-    assert_eq!(story.get(owners[0], 0, 2).ops(), [old[0]]);
-    story.end();
+    assert_eq!(cluster.get(owners[0], 0, 2).ops(), [old[0]]);
+    cluster.finish();
 }
 
 /// Nodes that restart without a majority cannot register their data directories, and must answer
 /// sloppy reads nevertheless. One or both of the restarted nodes are replicas.
 #[test]
 fn replicas_that_restart_on_the_small_side_still_show_their_values() {
-    let (mut story, old) = filled_cluster(617);
+    let (mut cluster, old) = filled_cluster(617);
     let side = [4, 5];
-    cut(&mut story, &links_between(&side, &[0, 1, 2, 3]));
+    cut(&mut cluster, &links_between(&side, &[0, 1, 2, 3]));
     for node in side {
-        story.world.crash(node, None);
-        story.world.start(node);
+        cluster.world.crash(node, None);
+        cluster.world.start(node);
     }
-    story.wait(3_000);
+    cluster.wait(3_000);
     let mut kinds = BTreeSet::new();
     for (key, old) in (0..KEYS).zip(old) {
-        let replicas = owners(&story, key)
+        let replicas = owners(&cluster, key)
             .iter()
             .filter(|node| side.contains(node))
             .count();
         kinds.insert(replicas);
         if replicas > 0 {
-            assert_eq!(story.get(4, key, 2).ops(), [old]);
-            let (new, _) = story.put(5, key, None);
-            assert_eq!(story.get(4, key, 2).ops(), [old, new]);
+            assert_eq!(cluster.get(4, key, 2).ops(), [old]);
+            let (new, _) = cluster.put(5, key, None);
+            assert_eq!(cluster.get(4, key, 2).ops(), [old, new]);
         }
     }
     assert!(kinds.contains(&1) && kinds.contains(&2));
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 fn a_node_that_is_alone_refuses_at_once() {
-    let (mut story, old) = filled_cluster(612);
-    let alone = story.owner(0, 0);
+    let (mut cluster, old) = filled_cluster(612);
+    let alone = cluster.owner(0, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
-    cut(&mut story, &one_way_links(&others, &[alone]));
-    story.wait(3_000);
-    let began = story.world.now;
-    assert_eq!(story.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
-    let (_, response) = story.put(alone, 0, None);
+    cut(&mut cluster, &one_way_links(&others, &[alone]));
+    cluster.wait(3_000);
+    let began = cluster.world.now;
+    assert_eq!(cluster.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
+    let (_, response) = cluster.put(alone, 0, None);
     assert_eq!(response.code(), Some(ErrorCode::Unavailable));
-    assert_eq!(story.get(alone, 0, 1).ops(), [old[0]]);
-    assert!(story.world.now - began < 20 * MS);
-    story.end();
+    assert_eq!(cluster.get(alone, 0, 1).ops(), [old[0]]);
+    assert!(cluster.world.now - began < 20 * MS);
+    cluster.finish();
 }
 
 /// A node starts with its clock two minutes behind, and reaches only one node with a correct clock.
 #[test]
 fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
-    let (mut story, _) = filled_cluster(613);
-    let [late, peer, _] = owners(&story, 0);
+    let (mut cluster, _) = filled_cluster(613);
+    let [late, peer, _] = owners(&cluster, 0);
     let others: Vec<usize> = (0..NODES)
         .filter(|node| ![late, peer].contains(node))
         .collect();
-    story.world.crash(late, None);
-    story.world.processes[late].clock.set_offset(-120_000);
-    cut(&mut story, &links_between(&[late], &others));
-    story.world.start(late);
-    story.wait(5_000);
-    let seen = story.get(peer, 0, 2).context();
-    let lease = story.prepare_write(0, false, Some(seen), Condition::None);
-    story.world.history.ops[lease.index()].ttl_ms = 60_000;
-    assert_eq!(story.send(late, lease).ops(), [lease]);
-    assert_eq!(story.get(peer, 0, 2).ops(), [lease]);
-    assert_eq!(story.get(late, 0, 1).code(), Some(ErrorCode::Overloaded));
+    cluster.world.crash(late, None);
+    cluster.world.processes[late].clock.set_offset(-120_000);
+    cut(&mut cluster, &links_between(&[late], &others));
+    cluster.world.start(late);
+    cluster.wait(5_000);
+    let seen = cluster.get(peer, 0, 2).context();
+    let lease = cluster.prepare_write(0, false, Some(seen), Condition::None);
+    cluster.world.history.ops[lease.index()].ttl_ms = 60_000;
+    assert_eq!(cluster.send(late, lease).ops(), [lease]);
+    assert_eq!(cluster.get(peer, 0, 2).ops(), [lease]);
+    assert_eq!(cluster.get(late, 0, 1).code(), Some(ErrorCode::Overloaded));
     assert_eq!(
-        story.get(late, 1, 1).code(),
+        cluster.get(late, 1, 1).code(),
         None,
         "this value cannot expire"
     );
-    story.end();
+    cluster.finish();
 }
 
 fn lock_request(key: &str, id: u128) -> Request {
@@ -206,14 +206,14 @@ fn lock_request(key: &str, id: u128) -> Request {
 /// no majority. The other nodes answer or refuse, and none of them waits.
 #[test]
 fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
-    let (mut story, _) = filled_cluster(614);
-    story.fill_bucket(0, LOCK_BUCKET, 3, 1);
-    cut(&mut story, &links_between(&[0, 1], &[3, 4, 5]));
-    story.wait(3_000);
+    let (mut cluster, _) = filled_cluster(614);
+    cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
+    cut(&mut cluster, &links_between(&[0, 1], &[3, 4, 5]));
+    cluster.wait(3_000);
     for number in 0..120_u8 {
         let node = usize::from(number) % NODES;
-        let began = story.world.now;
-        let response = story.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
+        let began = cluster.world.now;
+        let response = cluster.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
         match response {
             Some(Response::Written(_)) => {}
             Some(Response::Error(error)) if node != 2 => {
@@ -221,7 +221,7 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
             }
             other => panic!("node {node}: {other:?}"),
         }
-        assert!(story.world.now - began < 100 * MS);
+        assert!(cluster.world.now - began < 100 * MS);
     }
 }
 
@@ -229,23 +229,23 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
 /// proposer begins a higher Paxos round, and does not wait for the vote of the cut-off owner.
 #[test]
 fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
-    let mut story = Story::with(Options {
+    let mut cluster = TestCluster::with_options(Options {
         nodes: 3,
         ..Options::fault_free(618)
     });
-    story.fill_bucket(0, LOCK_BUCKET, 3, 1);
-    cut(&mut story, &links_between(&[0, 1], &[2]));
-    story.wait(3_000);
+    cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
+    cut(&mut cluster, &links_between(&[0, 1], &[2]));
+    cluster.wait(3_000);
     for number in 0..20_u128 {
-        let began = story.world.now;
+        let began = cluster.world.now;
         let serials = [0, 1].map(|node| {
             let request = lock_request(&format!("l{number}"), 2 * number + node as u128);
-            story.start_admin(node, request, 5_000)
+            cluster.start_admin(node, request, 5_000)
         });
-        let mut codes = serials.map(|serial| story.await_result(serial).code());
+        let mut codes = serials.map(|serial| cluster.await_result(serial).code());
         codes.sort_by_key(Option::is_some);
         assert_eq!(codes, [None, Some(ErrorCode::Conflict)]);
-        assert!(story.world.now - began < 200 * MS);
+        assert!(cluster.world.now - began < 200 * MS);
     }
 }
 
@@ -255,30 +255,30 @@ fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
 #[test]
 fn a_wrong_clock_gives_no_lock_to_two_holders() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
-        let mut story = Story::with(Options {
+        let mut cluster = TestCluster::with_options(Options {
             nodes: 3,
             ..Options::fault_free(seed)
         });
-        story.fill_bucket(0, LOCK_BUCKET, 3, 1);
-        story.world.crash(0, None);
-        story.world.processes[0].clock.set_offset(wrong_ms);
+        cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
+        cluster.world.crash(0, None);
+        cluster.world.processes[0].clock.set_offset(wrong_ms);
         for (other, ms) in [(1, 4_000), (2, 8_000)] {
             let links = links_between(&[0], &[other]);
-            story.world.inject(Fault::Partition(links, ms * MS));
+            cluster.world.inject(Fault::Partition(links, ms * MS));
         }
-        story.world.start(0);
-        story.wait(4_000);
+        cluster.world.start(0);
+        cluster.wait(4_000);
         let order = if wrong_ms < 0 { [0, 1] } else { [1, 0] };
         let mut taken = 0;
         for number in 0..80_u128 {
             let holders = order.into_iter().filter(|node| {
                 let request = lock_request(&format!("l{number}"), 2 * number + *node as u128);
-                matches!(story.request(*node, request, 5_000), Some(Response::Written(_)))
+                matches!(cluster.request(*node, request, 5_000), Some(Response::Written(_)))
             });
             let holders = holders.count();
             assert!(holders <= 1, "lock {number} has two holders");
             taken += holders;
-            story.wait(100);
+            cluster.wait(100);
         }
         assert_eq!(taken, 80);
     }

@@ -7,36 +7,36 @@ use quorate_core::{
 };
 use quorate_ring::{NodeId, Ring};
 use quorate_sim::{
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::key_layout::KeyLayout,
 };
 use quorate_wire::{Request, Response, RingRequest};
 
-fn request_join(story: &mut Story, through: usize, name: &str) -> JoinResponse {
-    let process = &mut story.world.processes[through];
-    let moment = process.clock.moment(story.world.now);
+fn request_join(cluster: &mut TestCluster, through: usize, name: &str) -> JoinResponse {
+    let process = &mut cluster.world.processes[through];
+    let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
     let welcome = machine.handle_join_request(moment, &KeyLayout::member(name));
-    story.world.handle_outputs(through);
+    cluster.world.handle_outputs(through);
     welcome.expect("anybody may ask")
 }
 
-fn deliver_join_reply(story: &mut Story, node: usize, from: &str, welcome: &JoinResponse) {
-    let process = &mut story.world.processes[node];
-    let moment = process.clock.moment(story.world.now);
+fn deliver_join_reply(cluster: &mut TestCluster, node: usize, from: &str, welcome: &JoinResponse) {
+    let process = &mut cluster.world.processes[node];
+    let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
     machine.handle_join_response(moment, NodeId::of_name(from), welcome);
-    story.world.handle_outputs(node);
-    story.wait(1_000);
+    cluster.world.handle_outputs(node);
+    cluster.wait(1_000);
 }
 
 /// Returns what a node does about a message.
-fn outputs_for_message(story: &mut Story, node: usize, from: &str, message: RingMessage) -> Vec<Output> {
-    let process = &mut story.world.processes[node];
-    let moment = process.clock.moment(story.world.now);
+fn outputs_for_message(cluster: &mut TestCluster, node: usize, from: &str, message: RingMessage) -> Vec<Output> {
+    let process = &mut cluster.world.processes[node];
+    let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
     let message = Message::Ring {
         id: RpcId(0),
@@ -47,11 +47,11 @@ fn outputs_for_message(story: &mut Story, node: usize, from: &str, message: Ring
 }
 
 /// Asserts that n1 to n4 have no link to `name`, and neither answer it nor take its configuration.
-fn assert_ignored(story: &mut Story, name: &str) {
-    let forged = story.config().with_directories(&[], "forged".to_owned()).to_bytes();
+fn assert_ignored(cluster: &mut TestCluster, name: &str) {
+    let forged = cluster.config().with_directories(&[], "forged".to_owned()).to_bytes();
     for node in 0..4 {
         assert!(
-            !story.world.processes[node]
+            !cluster.world.processes[node]
                 .peer_addresses
                 .contains_key(&NodeId::of_name(name))
         );
@@ -59,30 +59,30 @@ fn assert_ignored(story: &mut Story, name: &str) {
             RingMessage::FetchConfig,
             RingMessage::ClusterConfig(forged.clone().into()),
         ] {
-            let effects = outputs_for_message(story, node, name, message);
+            let effects = outputs_for_message(cluster, node, name, message);
             assert!(effects.is_empty(), "{effects:?}");
         }
     }
 }
 
-fn restart(story: &mut Story, node: usize) {
-    story.world.crash(node, None);
-    story.world.start(node);
-    story.wait(5_000);
+fn restart(cluster: &mut TestCluster, node: usize) {
+    cluster.world.crash(node, None);
+    cluster.world.start(node);
+    cluster.wait(5_000);
 }
 
 #[test]
 fn a_new_node_is_heard_only_while_its_join_is_staged() {
-    let mut story = Story::begin(590);
-    request_join(&mut story, 0, "n6");
-    story.wait(1_000);
-    restart(&mut story, 1);
-    assert_ignored(&mut story, "n6");
+    let mut cluster = TestCluster::new(590);
+    request_join(&mut cluster, 0, "n6");
+    cluster.wait(1_000);
+    restart(&mut cluster, 1);
+    assert_ignored(&mut cluster, "n6");
 
-    story.stage(2, &[(NodeChange::Join, 5)]);
-    restart(&mut story, 1);
+    cluster.stage(2, &[(NodeChange::Join, 5)]);
+    restart(&mut cluster, 1);
     for node in 0..5 {
-        let effects = outputs_for_message(&mut story, node, "n6", RingMessage::FetchConfig);
+        let effects = outputs_for_message(&mut cluster, node, "n6", RingMessage::FetchConfig);
         let is_response = |output: &Output| {
             matches!(
                 output,
@@ -98,72 +98,72 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
         assert!(effects.iter().any(is_response), "{effects:?}");
     }
 
-    story
+    cluster
         .ring_request(3, RingRequest::Unstage)
         .expect("it is withdrawn");
-    assert_ignored(&mut story, "n6");
+    assert_ignored(&mut cluster, "n6");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_removed_node_stays_out_until_it_is_staged_and_then_delivers_its_records() {
     const KEYS: usize = 40;
-    let mut story = Story::begin(591);
-    story.fill_bucket(0, "b0", 1, KEYS as u128);
-    let records_on_others = |story: &Story| -> usize {
-        let others = story.world.processes[..4].iter();
+    let mut cluster = TestCluster::new(591);
+    cluster.fill_bucket(0, "b0", 1, KEYS as u128);
+    let records_on_others = |cluster: &TestCluster| -> usize {
+        let others = cluster.world.processes[..4].iter();
         others
             .map(|process| process.disk.objects().expect("it is readable").len())
             .sum()
     };
 
     // The node goes on running, as a stolen one does.
-    let digest = story.stage(0, &[(NodeChange::Remove, 4)]);
-    story.ring_request(0, commit(&digest)).expect("it is agreed on");
-    let Some(Response::Ring(reply)) = story.request(0, Request::Ring, 1_000) else {
+    let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
+    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    let Some(Response::Ring(reply)) = cluster.request(0, Request::Ring, 1_000) else {
         panic!("no ring");
     };
     let ring = Ring::from_bytes(&reply.ring).expect("a ring");
     let listed = ring
         .member(NodeId::of_name("n5"))
         .expect("its data still moves");
-    assert_ne!(listed.address, story.world.processes[4].address);
-    story.wait(20_000);
-    assert_ignored(&mut story, "n5");
+    assert_ne!(listed.address, cluster.world.processes[4].address);
+    cluster.wait(20_000);
+    assert_ignored(&mut cluster, "n5");
 
     // After one more change, neither ring names it.
-    let digest = story.stage(0, &[(NodeChange::Weight, 0)]);
-    story.ring_request(0, commit(&digest)).expect("it is agreed on");
-    story.wait(20_000);
-    let mut welcome = request_join(&mut story, 0, "n5");
-    deliver_join_reply(&mut story, 4, "n1", &welcome);
-    restart(&mut story, 1);
-    assert_ignored(&mut story, "n5");
-    let agreed = story.config();
+    let digest = cluster.stage(0, &[(NodeChange::Weight, 0)]);
+    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster.wait(20_000);
+    let mut welcome = request_join(&mut cluster, 0, "n5");
+    deliver_join_reply(&mut cluster, 4, "n1", &welcome);
+    restart(&mut cluster, 1);
+    assert_ignored(&mut cluster, "n5");
+    let agreed = cluster.config();
     welcome.config = agreed.with_directories(&[], "forged".to_owned()).to_bytes().into();
-    deliver_join_reply(&mut story, 1, "n5", &welcome);
-    assert_eq!(story.config(), agreed);
-    assert!(records_on_others(&story) < KEYS);
+    deliver_join_reply(&mut cluster, 1, "n5", &welcome);
+    assert_eq!(cluster.config(), agreed);
+    assert!(records_on_others(&cluster) < KEYS);
 
-    let digest = story.stage(0, &[(NodeChange::Join, 4)]);
-    story.wait(30_000);
-    assert_eq!(records_on_others(&story), KEYS);
-    story.ring_request(0, commit(&digest)).expect("it is agreed on");
-    story.wait_until_settled();
-    assert!(story.config().removed.is_empty());
+    let digest = cluster.stage(0, &[(NodeChange::Join, 4)]);
+    cluster.wait(30_000);
+    assert_eq!(records_on_others(&cluster), KEYS);
+    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster.wait_until_settled();
+    assert!(cluster.config().removed.is_empty());
 }
 
 #[test]
 fn a_member_that_hears_none_of_its_peers_catches_up_by_asking_to_join() {
-    let mut story = Story::begin(592);
+    let mut cluster = TestCluster::new(592);
     for peer in 0..4 {
-        story.world.network.set_cut(peer, 4, true);
-        story.world.network.set_cut(4, peer, true);
+        cluster.world.network.set_cut(peer, 4, true);
+        cluster.world.network.set_cut(4, peer, true);
     }
-    story.wait(20_000);
-    story.fill_bucket(0, "b0", 3, 0);
-    let welcome = request_join(&mut story, 0, "n5");
-    deliver_join_reply(&mut story, 4, "n9", &welcome);
-    let machine = story.world.processes[4].machine.as_ref().expect("it runs");
-    assert_eq!(*machine.view().config(), story.config());
+    cluster.wait(20_000);
+    cluster.fill_bucket(0, "b0", 3, 0);
+    let welcome = request_join(&mut cluster, 0, "n5");
+    deliver_join_reply(&mut cluster, 4, "n9", &welcome);
+    let machine = cluster.world.processes[4].machine.as_ref().expect("it runs");
+    assert_eq!(*machine.view().config(), cluster.config());
 }

@@ -1,19 +1,19 @@
 //! Reads of large values, which are sent at most once; listings of them; reads from slow replicas.
 
-use quorate_sim::{Options, oracle::observe::digests::DigestCounts, story::Story};
+use quorate_sim::{Options, oracle::observe::digests::DigestCounts, test_cluster::TestCluster};
 
 const KEY: u32 = 0;
 const LARGE_BYTES: usize = 64 << 10;
 
-fn new_cluster(seed: u64) -> Story {
-    Story::with(Options::fault_free(seed))
+fn new_cluster(seed: u64) -> TestCluster {
+    TestCluster::with_options(Options::fault_free(seed))
 }
 
 /// Runs `action`, and counts the answers of replicas meanwhile.
-fn count_responses<T>(story: &mut Story, action: impl FnOnce(&mut Story) -> T) -> (T, DigestCounts) {
-    let before = story.world.digest_counts;
-    let result = action(story);
-    let after = story.world.digest_counts;
+fn count_responses<T>(cluster: &mut TestCluster, action: impl FnOnce(&mut TestCluster) -> T) -> (T, DigestCounts) {
+    let before = cluster.world.digest_counts;
+    let result = action(cluster);
+    let after = cluster.world.digest_counts;
     let responses = DigestCounts {
         full_records: after.full_records - before.full_records,
         digest: after.digest - before.digest,
@@ -27,19 +27,19 @@ fn count_responses<T>(story: &mut Story, action: impl FnOnce(&mut Story) -> T) -
 fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let mut options = Options::fault_free(61);
     options.limits.digest_threshold = full_max;
-    let mut story = Story::with(options);
-    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
+    let mut cluster = TestCluster::with_options(options);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let other = (0..5).find(|node| !owners.contains(node));
     let a = owners[0];
     let other = other.expect("there are five nodes");
-    let (op, _) = story.put_large(a, KEY, None, LARGE_BYTES);
-    story.wait(1_500);
+    let (op, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
+    cluster.wait(1_500);
     let node = if at_owner { a } else { other };
     // The first read also measures the latency of replicas that it does not need.
-    story.get(node, KEY, r);
-    let (response, responses) = count_responses(&mut story, |story| story.get(node, KEY, r));
+    cluster.get(node, KEY, r);
+    let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(node, KEY, r));
     assert_eq!(response.ops(), [op]);
-    story.end();
+    cluster.finish();
     responses.bytes
 }
 
@@ -64,17 +64,17 @@ fn a_large_value_is_sent_once_or_not_at_all() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_version_that_the_whole_record_lacks_is_asked_for() {
     for seed in 62..66 {
-        let mut story = new_cluster(seed);
-        let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-        let (first, _) = story.put_large(a, KEY, None, LARGE_BYTES);
-        story.wait(1_000);
-        story.world.isolate(c);
-        let (second, _) = story.put_large(b, KEY, None, LARGE_BYTES);
-        story.world.network.restore_links();
-        let (response, responses) = count_responses(&mut story, |story| story.get(c, KEY, 2));
+        let mut cluster = new_cluster(seed);
+        let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+        let (first, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
+        cluster.wait(1_000);
+        cluster.world.isolate(c);
+        let (second, _) = cluster.put_large(b, KEY, None, LARGE_BYTES);
+        cluster.world.network.restore_links();
+        let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(c, KEY, 2));
         assert_eq!(response.ops(), [first, second]);
         assert!(responses.digest > 0 && responses.full_records > 0, "{responses:?}");
-        story.end();
+        cluster.finish();
     }
 }
 
@@ -82,53 +82,53 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
     for slow in [1, 2] {
-        let mut story = new_cluster(60);
-        let [a, b] = [0, slow].map(|position| story.owner(KEY, position));
-        let (op, _) = story.put(a, KEY, None);
+        let mut cluster = new_cluster(60);
+        let [a, b] = [0, slow].map(|position| cluster.owner(KEY, position));
+        let (op, _) = cluster.put(a, KEY, None);
         for _ in 0..600 {
-            story.get(a, KEY, 2);
+            cluster.get(a, KEY, 2);
         }
         // Hold back the answers of one replica. A read with r = 2 usually asks only one other replica, so it
         // must turn to the third in time.
-        let until = story.world.now + 400_000_000;
-        story.world.network.stall(b, a, until);
-        let begun = story.world.now;
-        assert_eq!(story.get(a, KEY, 2).ops(), [op]);
-        let took = story.world.now - begun;
+        let until = cluster.world.now + 400_000_000;
+        cluster.world.network.stall(b, a, until);
+        let begun = cluster.world.now;
+        assert_eq!(cluster.get(a, KEY, 2).ops(), [op]);
+        let took = cluster.world.now - begun;
         assert!(took < 15_000_000, "{took} ns");
-        story.end();
+        cluster.finish();
     }
 }
 
 #[test]
 fn a_version_that_was_replaced_is_not_asked_for() {
-    let mut story = new_cluster(66);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(KEY, position));
-    let (_, response) = story.put_large(a, KEY, None, LARGE_BYTES);
-    story.wait(1_500);
-    story.world.isolate(c);
-    let (second, _) = story.put_large(b, KEY, Some(response.context()), LARGE_BYTES);
-    story.world.network.restore_links();
-    story.world.isolate(a);
-    let (response, responses) = count_responses(&mut story, |story| story.get(b, KEY, 2));
+    let mut cluster = new_cluster(66);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    let (_, response) = cluster.put_large(a, KEY, None, LARGE_BYTES);
+    cluster.wait(1_500);
+    cluster.world.isolate(c);
+    let (second, _) = cluster.put_large(b, KEY, Some(response.context()), LARGE_BYTES);
+    cluster.world.network.restore_links();
+    cluster.world.isolate(a);
+    let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(b, KEY, 2));
     assert_eq!(response.ops(), [second]);
     assert_eq!(responses.full_records, 0, "{responses:?}");
-    story.world.network.restore_links();
-    story.end();
+    cluster.world.network.restore_links();
+    cluster.finish();
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_damaged_record_is_read_from_the_others() {
     for seed in 67..71 {
-        let mut story = new_cluster(seed);
-        let a = story.owner(KEY, 0);
-        let (op, _) = story.put_large(a, KEY, None, LARGE_BYTES);
-        story.wait(1_000);
-        assert!(story.world.corrupt(a, KEY), "the record was there");
-        assert_eq!(story.get(a, KEY, 2).ops(), [op]);
-        assert_eq!(story.get(a, KEY, 2).ops(), [op]);
-        story.end();
+        let mut cluster = new_cluster(seed);
+        let a = cluster.owner(KEY, 0);
+        let (op, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
+        cluster.wait(1_000);
+        assert!(cluster.world.corrupt(a, KEY), "the record was there");
+        assert_eq!(cluster.get(a, KEY, 2).ops(), [op]);
+        assert_eq!(cluster.get(a, KEY, 2).ops(), [op]);
+        cluster.finish();
     }
 }
 
@@ -138,10 +138,10 @@ fn a_listing_that_is_cut_by_bytes_has_every_key() {
     let mut options = Options::fault_free(71);
     options.workload.keys = 24;
     options.limits.listing_bytes_max = 1 << 20;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     for key in 0..24 {
-        story.put_large(story.owner(key, 0), key, None, 1 << 20);
+        cluster.put_large(cluster.owner(key, 0), key, None, 1 << 20);
     }
-    // `Story::end` lists the keys, and an oracle compares that listing with the disks.
-    story.end();
+    // `TestCluster::finish` lists the keys, and an oracle compares that listing with the disks.
+    cluster.finish();
 }

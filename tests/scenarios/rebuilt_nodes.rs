@@ -4,8 +4,8 @@ use quorate_core::effect::event::Event;
 use quorate_sim::{
     Options,
     oracle::Excuses,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
 };
@@ -14,28 +14,28 @@ const REBUILT_NODE: usize = 0;
 const KEYS: u32 = 12;
 
 /// Returns a cluster in which `REBUILT_NODE` was started on a copy of another directory, and has been rebuilt.
-fn with_rebuilt_node(mut options: Options) -> Story {
+fn with_rebuilt_node(mut options: Options) -> TestCluster {
     options.workload.keys = KEYS as usize;
-    let mut story = Story::with(options);
-    story.wait(1_000);
-    let copy = story.world.processes[1].disk.snapshot();
-    story.world.replace_directory(REBUILT_NODE, None, copy);
-    story.world.start(REBUILT_NODE);
-    story.wait(10_000);
-    assert!(story.has_reported(REBUILT_NODE, |event| matches!(event, Event::Rebuilt)));
+    let mut cluster = TestCluster::with_options(options);
+    cluster.wait(1_000);
+    let copy = cluster.world.processes[1].disk.snapshot();
+    cluster.world.replace_directory(REBUILT_NODE, None, copy);
+    cluster.world.start(REBUILT_NODE);
+    cluster.wait(10_000);
+    assert!(cluster.has_reported(REBUILT_NODE, |event| matches!(event, Event::Rebuilt)));
     drop(Excuses::take());
-    story
+    cluster
 }
 
 #[test]
 fn a_rebuilt_node_stores_what_it_acknowledges_and_pulls_what_it_gains() {
-    let mut story = with_rebuilt_node(Options::fault_free(1));
+    let mut cluster = with_rebuilt_node(Options::fault_free(1));
     for key in 0..KEYS {
-        story.put(1, key, None);
+        cluster.put(1, key, None);
     }
-    let digest = story.stage(1, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]);
-    story.ring_request(1, commit(&digest)).expect("the change begins");
-    story.wait_until_settled();
+    let digest = cluster.stage(1, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]);
+    cluster.ring_request(1, commit(&digest)).expect("the change begins");
+    cluster.wait_until_settled();
     assert_eq!(Excuses::take(), Excuses::default());
 }
 
@@ -45,10 +45,10 @@ fn a_rebuilt_node_completes_the_majority_of_a_strong_key() {
     options.nodes = 3;
     options.strong.clients = 2;
     options.strong.timeout_ms = 3_000;
-    let mut story = with_rebuilt_node(options);
-    story.world.crash(2, None);
-    story.wait(9_000);
-    story.world.plan_strong();
-    story.wait(5_000);
+    let mut cluster = with_rebuilt_node(options);
+    cluster.world.crash(2, None);
+    cluster.wait(9_000);
+    cluster.world.plan_strong();
+    cluster.wait(5_000);
     assert_eq!(Excuses::take(), Excuses::default());
 }

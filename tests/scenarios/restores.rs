@@ -1,7 +1,7 @@
 //! Restore requests in every mode: beyond the limits, repeated, and concurrent with each other.
 
 use bytes::Bytes;
-use quorate_sim::{Options, options::SiteOptions, story::Story};
+use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster};
 use quorate_wire::{
     BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
     PageOutcome, PageRequest, Request, Response, Restore, RestoredSibling, WriteGuard,
@@ -14,7 +14,7 @@ const EVENTUAL_MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mod
 
 /// A cluster with one key, in a bucket whose limits every restored value exceeds.
 struct RestoreFixture {
-    story: Story,
+    cluster: TestCluster,
     mode: Mode,
     bucket_id: u64,
     last_op_id: u128,
@@ -22,7 +22,7 @@ struct RestoreFixture {
 
 impl RestoreFixture {
     fn new(mode: Mode, options: Options) -> Self {
-        let mut story = Story::with(options);
+        let mut cluster = TestCluster::with_options(options);
         let siblings = (mode != Mode::Strong).then_some(2);
         let create = BucketChange::Create(BucketOptions {
             mode: Some(mode),
@@ -35,12 +35,12 @@ impl RestoreFixture {
             name: BUCKET.to_owned(),
         };
         let [_, shown] = [create.for_bucket(BUCKET), show].map(|request| {
-            let serial = story.start_bucket(0, request);
-            story.await_bucket(serial).expect("the cluster is calm")
+            let serial = cluster.start_bucket(0, request);
+            cluster.await_bucket(serial).expect("the cluster is calm")
         });
-        story.wait(3_000);
+        cluster.wait(3_000);
         Self {
-            story,
+            cluster,
             mode,
             bucket_id: shown.id.expect("a bucket has an id"),
             last_op_id: 0,
@@ -81,7 +81,7 @@ impl RestoreFixture {
 
     fn send(&mut self, node: usize, request: Request) -> Result<(), ErrorCode> {
         let response = self
-            .story
+            .cluster
             .request(node, request, TIMEOUT_MS)
             .expect("a response");
         if let Response::Error(error) = response {
@@ -108,7 +108,7 @@ impl RestoreFixture {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         };
-        let response = self.story.request(node, Request::Get(get), TIMEOUT_MS);
+        let response = self.cluster.request(node, Request::Get(get), TIMEOUT_MS);
         let Some(Response::Got(got)) = response else {
             panic!("{response:?}")
         };
@@ -181,9 +181,9 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
         let deleted = key.get(2);
         assert_eq!(deleted.siblings, [], "a late attempt brings nothing back");
         key.restore(3, 100, deleted.context).unwrap();
-        key.story.wait(1_000);
+        key.cluster.wait(1_000);
         key.assert_restored(4, 100);
-        key.story.end();
+        key.cluster.finish();
     }
 }
 
@@ -200,20 +200,20 @@ fn equal_restores_on_both_sides_of_a_partition_count_once() {
             },
         );
         for number in [100, 200] {
-            key.story.world.cut_site(0, true, true);
+            key.cluster.world.cut_site(0, true, true);
             for node in [0, 3] {
                 let context = key.get(node).context;
                 key.restore(node, number, context).unwrap();
             }
-            key.story.world.network.restore_links();
-            key.story.wait(30_000);
+            key.cluster.world.network.restore_links();
+            key.cluster.wait(30_000);
             assert_eq!(
                 key.assert_restored(0, number),
                 key.assert_restored(3, number),
                 "the sites have merged"
             );
         }
-        key.story.end();
+        key.cluster.finish();
     }
 }
 
@@ -234,7 +234,7 @@ fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() 
             timeout_ms: TIMEOUT_MS,
         });
         for node in 0..2 {
-            let Some(Response::Page(reply)) = key.story.request(node, page.clone(), TIMEOUT_MS) else {
+            let Some(Response::Page(reply)) = key.cluster.request(node, page.clone(), TIMEOUT_MS) else {
                 panic!("the cluster is calm")
             };
             let is_written = matches!(reply.outcomes[..], [PageOutcome::Written(_)]);
@@ -243,6 +243,6 @@ fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() 
         write.resent = true;
         key.send(2, Request::Restore(write)).unwrap();
         key.assert_restored(1, 100);
-        key.story.end();
+        key.cluster.finish();
     }
 }

@@ -5,7 +5,7 @@ use quorate_core::{
     model::versions::{RECENT_MAX, VersionSet, WRITER_RETENTION_MS},
     storage::{RecordKey, format},
 };
-use quorate_sim::{story::Story, world::clock::unix_ms};
+use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
     Mode, Request, Response, UpdateKind, WriteReply, WriteRequest, WriterPool,
@@ -16,7 +16,7 @@ const BUCKET: &str = "retried";
 
 /// One key that all five nodes own, and a library that writes it.
 struct RetryFixture {
-    story: Story,
+    cluster: TestCluster,
     mode: Mode,
     writers: WriterPool,
     id_counter: u64,
@@ -25,20 +25,20 @@ struct RetryFixture {
 
 impl RetryFixture {
     fn new(mode: Mode, ttl_ms: u64) -> Self {
-        let mut story = Story::begin(1);
+        let mut cluster = TestCluster::new(1);
         let options = BucketOptions {
             mode: Some(mode),
             n: Some(5),
             ttl_ms: Some(ttl_ms),
             ..BucketOptions::default()
         };
-        story.request(
+        cluster.request(
             0,
             BucketChange::Create(options).for_bucket(BUCKET).with_timeout(5_000),
             5_000,
         );
         Self {
-            story,
+            cluster,
             mode,
             writers: WriterPool::default(),
             id_counter: 0,
@@ -53,7 +53,7 @@ impl RetryFixture {
     /// Returns a library's id, whose date is `skew_ms` ahead.
     fn next_op_id(&mut self, skew_ms: i64) -> u128 {
         self.id_counter += 1;
-        let date_ms = unix_ms(self.story.world.now).saturating_add_signed(skew_ms);
+        let date_ms = unix_ms(self.cluster.world.now).saturating_add_signed(skew_ms);
         self.writers.begin(date_ms, || self.id_counter)
     }
 
@@ -85,7 +85,7 @@ impl RetryFixture {
     }
 
     fn send(&mut self, node: usize, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
-        match self.story.request(node, Request::Put(write.clone()), 5_000) {
+        match self.cluster.request(node, Request::Put(write.clone()), 5_000) {
             Some(Response::Written(reply)) => {
                 self.context = Some(reply.context.clone());
                 Ok(reply)
@@ -119,15 +119,15 @@ impl RetryFixture {
 
     /// Stops all nodes, and starts two with wrong clocks. Two of five cannot confirm the time.
     fn restart_with_skewed_clocks(&mut self, skew_ms: i64) {
-        self.story.wait(1_000);
-        for node in 0..self.story.world.processes.len() {
-            self.story.world.crash(node, None);
+        self.cluster.wait(1_000);
+        for node in 0..self.cluster.world.processes.len() {
+            self.cluster.world.crash(node, None);
         }
         for node in 0..2 {
-            self.story.world.processes[node].clock.set_offset(skew_ms);
-            self.story.world.start(node);
+            self.cluster.world.processes[node].clock.set_offset(skew_ms);
+            self.cluster.world.start(node);
         }
-        self.story.wait(15_000);
+        self.cluster.wait(15_000);
     }
 
     fn send_with_w_1(&mut self, write: WriteRequest) -> Result<WriteReply, ErrorBody> {
@@ -141,14 +141,14 @@ impl RetryFixture {
     }
 
     fn read(&mut self) -> GetReply {
-        self.story.wait(50);
+        self.cluster.wait(50);
         let get = GetRequest {
             bucket: BUCKET.to_owned(),
             key: "key".into(),
             timeout_ms: 5_000,
             ..GetRequest::default()
         };
-        match self.story.request(2, Request::Get(get), 5_000) {
+        match self.cluster.request(2, Request::Get(get), 5_000) {
             Some(Response::Got(reply)) => reply,
             other => panic!("{other:?}"),
         }
@@ -161,7 +161,7 @@ impl RetryFixture {
 
     /// Returns the key's record on a node, and its size in bytes.
     fn record(&self, node: usize) -> (VersionSet, usize) {
-        let objects = self.story.world.processes[node]
+        let objects = self.cluster.world.processes[node]
             .disk
             .objects()
             .unwrap_or_default();
@@ -222,7 +222,7 @@ fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
         let foreign = key.uuid_v7_write(0, 1);
         key.send(0, &foreign).unwrap();
         key.write_many(1);
-        key.story.wait(WRITER_RETENTION_MS + 1_000);
+        key.cluster.wait(WRITER_RETENTION_MS + 1_000);
         key.write_many(198);
         assert_eq!(
             exceeded_limit(key.resend(&foreign)),
@@ -254,11 +254,11 @@ fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
 #[test]
 fn a_retry_is_recognised_after_all_clocks_were_set_back() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
-    key.story.world.set_clocks(240_000);
-    key.story.wait(5_000);
+    key.cluster.world.set_clocks(240_000);
+    key.cluster.wait(5_000);
     key.write_many(100);
-    key.story.world.set_clocks(0);
-    key.story.wait(5_000);
+    key.cluster.world.set_clocks(0);
+    key.cluster.wait(5_000);
     let replaced = key.uuid_v7_write(0, 7);
     key.send(0, &replaced).unwrap();
     key.write_many(100);
@@ -272,7 +272,7 @@ fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
     let forgotten = key.uuid_v7_write(0, 1);
     key.send(0, &forgotten).unwrap();
     key.write_many(1);
-    key.story.wait(WRITER_RETENTION_MS + 1_000);
+    key.cluster.wait(WRITER_RETENTION_MS + 1_000);
     key.write_many(198);
     key.restart_with_skewed_clocks(-3_600_000);
     let undated = key.uuid_v7_write(600_000, 2);
@@ -286,12 +286,12 @@ fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
     key.restart_with_skewed_clocks(240_000);
     let increment = key.uuid_v7_write(0, 1);
     key.send_with_w_1(increment).unwrap();
-    key.story.wait(100);
+    key.cluster.wait(100);
     let (record, ..) = key.record(0);
     let fold = record
         .counter()
         .unwrap()
-        .propose(&[], unix_ms(key.story.world.now));
+        .propose(&[], unix_ms(key.cluster.world.now));
     assert!(fold.is_some());
 }
 
@@ -301,7 +301,7 @@ fn a_date_in_the_future_is_refused_with_the_time() {
         let mut key = RetryFixture::new(mode, 0);
         let id = key.next_op_id(3_000);
         let six_days = WriteRequest {
-            issued_ms: unix_ms(key.story.world.now) + 6 * 86_400_000,
+            issued_ms: unix_ms(key.cluster.world.now) + 6 * 86_400_000,
             ..key.write(1, 1)
         };
         let fast_clock = key.uses_increments().then(|| key.uuid_v7_write(25_000, 1));
@@ -309,7 +309,7 @@ fn a_date_in_the_future_is_refused_with_the_time() {
             let error = key.send(0, &write).unwrap_err();
             assert_eq!(error.code, ErrorCode::InvalidArgument);
             assert_eq!(error.limit, Some(Limit::FutureDate));
-            let time = unix_ms(key.story.world.now) / 100_000;
+            let time = unix_ms(key.cluster.world.now) / 100_000;
             assert!(error.message.contains(&time.to_string()), "{error}");
         }
         assert!(key.values().is_empty());
@@ -322,7 +322,7 @@ fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
     for mode in MODES {
         for skew_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {
             let mut key = RetryFixture::new(mode, 20_000);
-            let began_ms = unix_ms(key.story.world.now);
+            let began_ms = unix_ms(key.cluster.world.now);
             let first = key.uuid_v7_write(skew_ms, 1);
             key.send(0, &first).unwrap();
             for _ in 0..if key.uses_increments() { 150 } else { 1 } {
@@ -334,7 +334,7 @@ fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
             key.resend(&first).unwrap();
             assert_eq!(key.values(), [if key.uses_increments() { "1151" } else { "1000" }]);
             let begins_ms = key.read().siblings[0].expires_at_ms.unwrap() - 20_000;
-            let meanwhile = began_ms - 10..=unix_ms(key.story.world.now);
+            let meanwhile = began_ms - 10..=unix_ms(key.cluster.world.now);
             assert!(meanwhile.contains(&begins_ms), "{mode}, {skew_ms}");
         }
     }
@@ -344,9 +344,9 @@ fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
 fn an_old_date_makes_a_key_forget_no_other_write() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     let id = key.next_op_id(-3_600_000);
-    let began_ms = unix_ms(key.story.world.now);
+    let began_ms = unix_ms(key.cluster.world.now);
     key.send(0, &key.write(id, 1)).unwrap();
-    key.story.wait(50);
+    key.cluster.wait(50);
     assert!(began_ms - 10 <= key.record(0).0.modified_at_ms());
 }
 

@@ -11,8 +11,8 @@ use quorate_sim::{
         sites::{OVERLAP_BUCKET, PLACEMENT, STRONG_PLACEMENT},
     },
     oracle::Excuses,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
 };
@@ -45,29 +45,29 @@ fn sized_options(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Optio
     options
 }
 
-fn two_sites() -> Story {
-    Story::with(options("eu=3,us=3", "eu=3"))
+fn two_sites() -> TestCluster {
+    TestCluster::with_options(options("eu=3,us=3", "eu=3"))
 }
 
 /// Puts a value that no oracle follows. Returns its error, and how long it took.
 fn put(
-    story: &mut Story,
+    cluster: &mut TestCluster,
     node: usize,
     bucket: &str,
     sites: Option<Sites>,
 ) -> (Option<ErrorCode>, u64) {
-    let key = story.world.now.to_string();
-    put_key(story, node, bucket, &key, sites)
+    let key = cluster.world.now.to_string();
+    put_key(cluster, node, bucket, &key, sites)
 }
 
 fn put_key(
-    story: &mut Story,
+    cluster: &mut TestCluster,
     node: usize,
     bucket: &str,
     key: &str,
     sites: Option<Sites>,
 ) -> (Option<ErrorCode>, u64) {
-    let began = story.world.now;
+    let began = cluster.world.now;
     let put = Request::Put(WriteRequest {
         bucket: bucket.to_owned(),
         key: key.to_owned().into(),
@@ -77,37 +77,37 @@ fn put_key(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let response = story.request(node, put, 3_000).expect("an answer");
+    let response = cluster.request(node, put, 3_000).expect("an answer");
     let code = if let Response::Error(error) = response {
         Some(error.code)
     } else {
         None
     };
-    (code, story.world.now - began)
+    (code, cluster.world.now - began)
 }
 
 /// Returns a world with few keys, which collects tombstones as soon as all owners agree.
-fn collecting() -> Story {
+fn collecting() -> TestCluster {
     let mut options = options("eu=3,us=3", "eu=3");
     options.workload.keys = 10;
     options.limits.tombstone_age = Duration::ZERO;
     options.anti_entropy.audit_pause = Duration::from_millis(200);
     options.anti_entropy.interval = Duration::from_secs(1);
-    Story::with(options)
+    TestCluster::with_options(options)
 }
 
 /// Commits what is staged.
-fn commit_staged(story: &mut Story) {
-    let digest = story.plan_digest(EU).expect("a plan");
-    story.ring_request(EU, commit(&digest)).expect("a commit");
+fn commit_staged(cluster: &mut TestCluster) {
+    let digest = cluster.plan_digest(EU).expect("a plan");
+    cluster.ring_request(EU, commit(&digest)).expect("a commit");
 }
 
-fn stage_placement(story: &mut Story, name: &str, counts: &str) {
+fn stage_placement(cluster: &mut TestCluster, name: &str, counts: &str) {
     let change = StagedChange::Placement {
         name: name.to_owned(),
         counts: counts.parse().expect("good counts"),
     };
-    let staged = story.ring_request(EU, RingRequest::Stage(change));
+    let staged = cluster.ring_request(EU, RingRequest::Stage(change));
     assert!(staged.is_ok(), "{staged:?}");
 }
 
@@ -117,34 +117,34 @@ fn a_write_waits_for_no_other_site_and_crosses_once() {
     let mut options = options("eu=3,us=3", "eu=3");
     // A write that the client sends twice crosses twice.
     options.workload.retry_after_ack = 0;
-    let mut story = Story::with(options);
-    let began = story.world.now;
-    let crossed = story.world.site_oracle.cross_site_records;
+    let mut cluster = TestCluster::with_options(options);
+    let began = cluster.world.now;
+    let crossed = cluster.world.site_oracle.cross_site_records;
     for key in 0..10 {
-        let (op, _) = story.put(key as usize % 6, key, None);
-        assert_eq!(story.get(key as usize % 6, key, 2).ops(), [op]);
+        let (op, _) = cluster.put(key as usize % 6, key, None);
+        assert_eq!(cluster.get(key as usize % 6, key, 2).ops(), [op]);
     }
-    assert!(story.world.now - began < DELAY);
-    story.wait(100);
-    assert_eq!(story.world.site_oracle.cross_site_records - crossed, 10);
-    assert!((0..10).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
-    story.end();
+    assert!(cluster.world.now - began < DELAY);
+    cluster.wait(100);
+    assert_eq!(cluster.world.site_oracle.cross_site_records - crossed, 10);
+    assert!((0..10).all(|key| (0..6).all(|node| cluster.world.record(node, key).is_some())));
+    cluster.finish();
 }
 
 #[test]
 fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_partition() {
-    let mut story = two_sites();
+    let mut cluster = two_sites();
     // The oracles of the usual bucket would not know these writes.
-    let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
+    let (error, took) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
     assert!(
         error.is_none() && (2 * DELAY..2 * DELAY + 10 * MS).contains(&took),
         "{error:?} {took}"
     );
-    let three = put(&mut story, EU, LWW_BUCKET, Some(Sites::Count(3)));
+    let three = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::Count(3)));
     assert_eq!(three.0, Some(ErrorCode::InvalidArgument));
-    story.world.cut_site(0, true, true);
-    story.wait(4_000);
-    let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::Count(2)));
+    cluster.world.cut_site(0, true, true);
+    cluster.wait(4_000);
+    let (error, took) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::Count(2)));
     assert!(
         error == Some(ErrorCode::Unavailable) && took < 10 * MS,
         "{error:?} {took}"
@@ -153,9 +153,9 @@ fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_part
 
 #[test]
 fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without() {
-    let mut story = two_sites();
-    story.world.cut_site(0, true, true);
-    story.wait(10_000);
+    let mut cluster = two_sites();
+    cluster.world.cut_site(0, true, true);
+    cluster.wait(10_000);
     let put = Request::Put(WriteRequest {
         bucket: "default".to_owned(),
         key: "far".into(),
@@ -165,7 +165,7 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let response = story.request(EU, put, 3_000);
+    let response = cluster.request(EU, put, 3_000);
     assert!(
         matches!(&response, Some(Response::Error(error)) if error.message.ends_with("proceed without us")),
         "{response:?}"
@@ -180,18 +180,18 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
         options.lww = lww;
         options.sloppy = false;
         options.strong.clients = 1;
-        let mut story = Story::with(options);
-        story.world.cut_site(0, true, true);
+        let mut cluster = TestCluster::with_options(options);
+        cluster.world.cut_site(0, true, true);
         for node in 0..6 {
-            story.world.crash(node, Some(100 * MS));
+            cluster.world.crash(node, Some(100 * MS));
         }
-        story.wait(4_000);
+        cluster.wait(4_000);
         for (key, node) in (0..).zip(0..6) {
-            let (op, response) = story.put(node, key, None);
+            let (op, response) = cluster.put(node, key, None);
             assert_eq!(response.code(), None);
-            assert_eq!(story.get(node / 3 * 3, key, 2).ops(), [op]);
+            assert_eq!(cluster.get(node / 3 * 3, key, 2).ops(), [op]);
         }
-        let mut machines = story
+        let mut machines = cluster
             .world
             .processes
             .iter()
@@ -200,26 +200,26 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
             machines.all(|node| node.view().is_accepted_by_site_only() && !node.view().is_authoritative())
         );
         // Only a strong key that lives in one site trusts that site's word for its owners.
-        assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0.is_none(), agrees);
-        assert!(put(&mut story, US, STRONG_BUCKET, None).0.is_some());
-        story.end();
+        assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(), agrees);
+        assert!(put(&mut cluster, US, STRONG_BUCKET, None).0.is_some());
+        cluster.finish();
     }
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_session_finds_in_another_site_what_its_own_lacks() {
-    let mut story = two_sites();
-    let (op, response) = story.put(EU, 0, None);
-    assert!(story.world.record(US, 0).is_none());
-    story.world.crash(story.owner(0, 3), Some(2_000 * MS));
+    let mut cluster = two_sites();
+    let (op, response) = cluster.put(EU, 0, None);
+    assert!(cluster.world.record(US, 0).is_none());
+    cluster.world.crash(cluster.owner(0, 3), Some(2_000 * MS));
     assert_eq!(
-        story
-            .get_in_session(story.owner(0, 4), 0, 2, &response.context())
+        cluster
+            .get_in_session(cluster.owner(0, 4), 0, 2, &response.context())
             .ops(),
         [op]
     );
-    story.end();
+    cluster.finish();
 }
 
 #[test]
@@ -234,18 +234,18 @@ fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
 fn sites_with_slow_disks_catch_up_too() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.disk.read_mean = 20 * MS;
-    assert_catches_up(Story::with(options));
+    assert_catches_up(TestCluster::with_options(options));
 }
 
-fn assert_catches_up(mut story: Story) {
-    story.world.cut_site(0, true, true);
+fn assert_catches_up(mut cluster: TestCluster) {
+    cluster.world.cut_site(0, true, true);
     for key in 0..4_000 {
-        story.put(EU, key, None);
+        cluster.put(EU, key, None);
     }
-    story.world.cut_site(0, false, false);
-    story.wait(20_000);
-    assert!((0..4_000).all(|key| (US..6).all(|node| story.world.record(node, key).is_some())));
-    let Some(Response::Status(status)) = story.request(US, Request::Status, 1_000) else {
+    cluster.world.cut_site(0, false, false);
+    cluster.wait(20_000);
+    assert!((0..4_000).all(|key| (US..6).all(|node| cluster.world.record(node, key).is_some())));
+    let Some(Response::Status(status)) = cluster.request(US, Request::Status, 1_000) else {
         panic!("no status");
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
@@ -257,13 +257,13 @@ fn assert_catches_up(mut story: Story) {
 
 #[test]
 fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind() {
-    let mut story = two_sites();
-    story.wait(60_000);
-    story.world.cut_site(0, true, true);
-    story.wait(60_000);
-    (US..6).for_each(|node| story.world.crash(node, Some(1_000 * MS)));
-    story.wait(15_000);
-    let Some(Response::Status(status)) = story.request(US, Request::Status, 5_000) else {
+    let mut cluster = two_sites();
+    cluster.wait(60_000);
+    cluster.world.cut_site(0, true, true);
+    cluster.wait(60_000);
+    (US..6).for_each(|node| cluster.world.crash(node, Some(1_000 * MS)));
+    cluster.wait(15_000);
+    let Some(Response::Status(status)) = cluster.request(US, Request::Status, 5_000) else {
         panic!("no status");
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
@@ -277,28 +277,28 @@ fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind(
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
-    let mut story = Story::with(options("eu=3", "eu=3"));
-    let (first, _) = story.put(US, 0, None);
-    assert!((US..6).all(|node| story.world.record(node, 0).is_none()));
-    stage_placement(&mut story, PLACEMENT, "eu=3,us=3");
-    commit_staged(&mut story);
-    story.wait(200);
-    assert_eq!(story.config().phase, Phase::Moving);
-    assert_eq!(story.get(US, 0, 2).ops(), [first]);
-    let (second, _) = story.put(US, 1, None);
+    let mut cluster = TestCluster::with_options(options("eu=3", "eu=3"));
+    let (first, _) = cluster.put(US, 0, None);
+    assert!((US..6).all(|node| cluster.world.record(node, 0).is_none()));
+    stage_placement(&mut cluster, PLACEMENT, "eu=3,us=3");
+    commit_staged(&mut cluster);
+    cluster.wait(200);
+    assert_eq!(cluster.config().phase, Phase::Moving);
+    assert_eq!(cluster.get(US, 0, 2).ops(), [first]);
+    let (second, _) = cluster.put(US, 1, None);
     assert!(
         (US..6)
-            .filter(|node| story.world.record(*node, 1).is_some())
+            .filter(|node| cluster.world.record(*node, 1).is_some())
             .count()
             >= 2
     );
-    story.wait_until_settled();
-    story.world.cut_site(0, true, true);
+    cluster.wait_until_settled();
+    cluster.world.cut_site(0, true, true);
     assert_eq!(
-        (story.get(US, 0, 2).ops(), story.get(US, 1, 2).ops()),
+        (cluster.get(US, 0, 2).ops(), cluster.get(US, 1, 2).ops()),
         (vec![first], vec![second])
     );
-    story.end();
+    cluster.finish();
 }
 
 #[test]
@@ -310,74 +310,74 @@ fn a_lost_site_is_given_up_with_its_placement_also_during_a_change() {
 }
 
 fn remove_lost_site(phase: Phase) {
-    let mut story = two_sites();
-    let (op, _) = story.put(US, 0, None);
-    story.wait(200);
+    let mut cluster = two_sites();
+    let (op, _) = cluster.put(US, 0, None);
+    cluster.wait(200);
     if phase != Phase::Stable {
-        stage_placement(&mut story, PLACEMENT, "eu=3,us=2");
-        let digest = story.plan_digest(EU).expect("a plan");
-        story.start_ring(EU, commit(&digest));
-        while story.config().phase != phase {
-            story.wait(1);
+        stage_placement(&mut cluster, PLACEMENT, "eu=3,us=2");
+        let digest = cluster.plan_digest(EU).expect("a plan");
+        cluster.start_ring(EU, commit(&digest));
+        while cluster.config().phase != phase {
+            cluster.wait(1);
         }
     }
-    (US..6).for_each(|node| story.world.crash(node, None));
-    story.wait(15_000);
-    assert_eq!(story.config().phase, phase);
-    stage_placement(&mut story, PLACEMENT, "eu=3");
-    stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
-    let digest = story.stage(EU, &[3, 4, 5].map(|node| (NodeChange::Remove, node)));
+    (US..6).for_each(|node| cluster.world.crash(node, None));
+    cluster.wait(15_000);
+    assert_eq!(cluster.config().phase, phase);
+    stage_placement(&mut cluster, PLACEMENT, "eu=3");
+    stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=3");
+    let digest = cluster.stage(EU, &[3, 4, 5].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
-    story
+    cluster
         .ring_request(EU, RingRequest::Commit { digest, force })
         .expect("a forced commit");
-    assert_eq!(story.put(EU, 1, None).1.code(), None);
-    story.wait_until_settled();
-    assert!(!story.config().ring.has_several_sites());
-    assert_eq!(story.get(EU, 0, 2).ops(), [op]);
+    assert_eq!(cluster.put(EU, 1, None).1.code(), None);
+    cluster.wait_until_settled();
+    assert!(!cluster.config().ring.has_several_sites());
+    assert_eq!(cluster.get(EU, 0, 2).ops(), [op]);
 }
 
 #[test]
 fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
     let mut options = sized_options(&[5, 3], "eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
-    let mut story = Story::with(options);
-    let stage_removal = |story: &mut Story, dead: &[usize]| {
-        stage_placement(story, PLACEMENT, "eu=3");
-        stage_placement(story, STRONG_PLACEMENT, "eu=3");
+    let mut cluster = TestCluster::with_options(options);
+    let stage_removal = |cluster: &mut TestCluster, dead: &[usize]| {
+        stage_placement(cluster, PLACEMENT, "eu=3");
+        stage_placement(cluster, STRONG_PLACEMENT, "eu=3");
         let removals: Vec<_> = dead.iter().map(|node| (NodeChange::Remove, *node)).collect();
-        story.stage(EU, &removals)
+        cluster.stage(EU, &removals)
     };
-    (5..8).for_each(|node| story.world.crash(node, None));
-    story.wait(15_000);
-    let digest = stage_removal(&mut story, &[5, 6, 7]);
-    story.start_ring(EU, commit(&digest));
-    while story.config().phase != Phase::Moving {
-        story.wait(1);
+    (5..8).for_each(|node| cluster.world.crash(node, None));
+    cluster.wait(15_000);
+    let digest = stage_removal(&mut cluster, &[5, 6, 7]);
+    cluster.start_ring(EU, commit(&digest));
+    while cluster.config().phase != Phase::Moving {
+        cluster.wait(1);
     }
-    story.world.crash(4, None);
-    story.wait(15_000);
-    assert_eq!(story.config().phase, Phase::Moving);
-    let digest = stage_removal(&mut story, &[4]);
+    cluster.world.crash(4, None);
+    cluster.wait(15_000);
+    assert_eq!(cluster.config().phase, Phase::Moving);
+    let digest = stage_removal(&mut cluster, &[4]);
     let force = Some("simulated".to_owned());
-    story
+    cluster
         .ring_request(EU, RingRequest::Commit { digest, force })
         .expect("a forced commit");
-    story.wait_until_settled();
-    assert_eq!(story.config().ring.members().len(), 4);
+    cluster.wait_until_settled();
+    assert_eq!(cluster.config().ring.members().len(), 4);
 }
 
 #[test]
 fn a_feed_follows_its_own_site_also_in_a_network_partition() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;
-    let mut story = Story::with(options);
-    story.put(EU, 0, None);
-    story.wait(200);
-    story.world.cut_site(0, true, true);
-    story.put(US, 1, None);
-    story.put(EU, 2, None);
-    let page = |story: &mut Story, node, cursor| {
+    let mut cluster = TestCluster::with_options(options);
+    cluster.put(EU, 0, None);
+    cluster.wait(200);
+    cluster.world.cut_site(0, true, true);
+    cluster.put(US, 1, None);
+    cluster.put(EU, 2, None);
+    let page = |cluster: &mut TestCluster, node, cursor| {
         let bucket = "default".to_owned();
         let request = FeedRequest {
             bucket,
@@ -386,16 +386,16 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
             timeout_ms: 1_000,
             ..FeedRequest::default()
         };
-        story.request(node, Request::Feed(request), 1_000)
+        cluster.request(node, Request::Feed(request), 1_000)
     };
-    let Some(Response::Feed(first)) = page(&mut story, US, Bytes::new()) else {
+    let Some(Response::Feed(first)) = page(&mut cluster, US, Bytes::new()) else {
         panic!("no page");
     };
     assert!(
         first.current && first.silent.is_empty() && first.changes.len() == 2,
         "{first:?}"
     );
-    let elsewhere = page(&mut story, EU, first.cursor);
+    let elsewhere = page(&mut cluster, EU, first.cursor);
     assert!(
         matches!(&elsewhere, Some(Response::Error(error)) if error.code == ErrorCode::Resync),
         "{elsewhere:?}"
@@ -404,96 +404,96 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
 
 #[test]
 fn copies_in_another_site_do_not_make_up_for_the_own() {
-    let mut story = two_sites();
-    (EU + 1..US).for_each(|node| story.world.crash(node, None));
-    assert!(story.put(EU, 0, None).1.code().is_some());
-    assert!((US..6).all(|node| story.world.record(node, 0).is_some()));
+    let mut cluster = two_sites();
+    (EU + 1..US).for_each(|node| cluster.world.crash(node, None));
+    assert!(cluster.put(EU, 0, None).1.code().is_some());
+    assert!((US..6).all(|node| cluster.world.record(node, 0).is_some()));
 }
 
 #[test]
 fn the_answer_of_a_relay_counts_only_for_itself() {
-    let mut story = two_sites();
-    (US + 1..6).for_each(|node| story.world.crash(node, None));
-    let (error, _) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
+    let mut cluster = two_sites();
+    (US + 1..6).for_each(|node| cluster.world.crash(node, None));
+    let (error, _) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
     assert_eq!(error, Some(ErrorCode::UnknownOutcome));
 }
 
 #[test]
 fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
-    let mut story = two_sites();
-    let writer = story.owner(0, 0);
-    (US..6).for_each(|node| story.world.network.set_cut(writer, node, true));
-    let (op, _) = story.put(writer, 0, None);
+    let mut cluster = two_sites();
+    let writer = cluster.owner(0, 0);
+    (US..6).for_each(|node| cluster.world.network.set_cut(writer, node, true));
+    let (op, _) = cluster.put(writer, 0, None);
     // Of each six requests, the last three ask for all sites.
-    story.world.options.sites.client_sites = vec![1];
-    story.world.options.sites.all_sites_one_in = 2;
-    assert!((0..6).any(|_| story.get(US, 0, 2).ops() == [op]));
+    cluster.world.options.sites.client_sites = vec![1];
+    cluster.world.options.sites.all_sites_one_in = 2;
+    assert!((0..6).any(|_| cluster.get(US, 0, 2).ops() == [op]));
 }
 
 #[test]
 fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
-    let mut story = collecting();
-    let first = story.owner(0, 0);
-    let writer = story.owner(0, 1);
-    let arrives = story.world.now + 40_000 * MS;
-    story.world.network.stall(writer, story.owner(0, 3), arrives);
-    let (_, response) = story.put(writer, 0, None);
-    story.delete(first, 0, response.context());
-    let is_gone = |story: &Story| super::gc::copy_count(story) == 0;
-    story.wait(39_000);
-    assert!(is_gone(&story));
-    story.wait(2_000);
-    assert!(is_gone(&story));
+    let mut cluster = collecting();
+    let first = cluster.owner(0, 0);
+    let writer = cluster.owner(0, 1);
+    let arrives = cluster.world.now + 40_000 * MS;
+    cluster.world.network.stall(writer, cluster.owner(0, 3), arrives);
+    let (_, response) = cluster.put(writer, 0, None);
+    cluster.delete(first, 0, response.context());
+    let is_gone = |cluster: &TestCluster| super::gc::copy_count(cluster) == 0;
+    cluster.wait(39_000);
+    assert!(is_gone(&cluster));
+    cluster.wait(2_000);
+    assert!(is_gone(&cluster));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_tombstone_stays_while_a_site_is_cut_off() {
-    let mut story = collecting();
-    let (_, response) = story.put(EU, 0, None);
-    story.wait(200);
-    story.world.cut_site(0, true, true);
-    story.delete(EU, 0, response.context());
-    story.wait(60_000);
-    assert_eq!(super::gc::copy_count(&story), 6);
-    story.world.cut_site(0, false, false);
-    story.wait(60_000);
-    assert_eq!(super::gc::copy_count(&story), 0);
+    let mut cluster = collecting();
+    let (_, response) = cluster.put(EU, 0, None);
+    cluster.wait(200);
+    cluster.world.cut_site(0, true, true);
+    cluster.delete(EU, 0, response.context());
+    cluster.wait(60_000);
+    assert_eq!(super::gc::copy_count(&cluster), 6);
+    cluster.world.cut_site(0, false, false);
+    cluster.wait(60_000);
+    assert_eq!(super::gc::copy_count(&cluster), 0);
 }
 
 #[test]
 fn a_site_without_a_fallback_borrows_none() {
-    let mut story = Story::with(sized_options(&[3, 4], "eu=3,us=3", "eu=3"));
-    story.world.crash(EU + 1, None);
-    story.wait(4_000);
-    assert_eq!(story.put(EU, 0, None).1.code(), None);
-    story.wait(1_000);
-    assert!((0..7).all(|node| story.world.hints_of(node, 0).count() == 0));
+    let mut cluster = TestCluster::with_options(sized_options(&[3, 4], "eu=3,us=3", "eu=3"));
+    cluster.world.crash(EU + 1, None);
+    cluster.wait(4_000);
+    assert_eq!(cluster.put(EU, 0, None).1.code(), None);
+    cluster.wait(1_000);
+    assert!((0..7).all(|node| cluster.world.hints_of(node, 0).count() == 0));
 }
 
 #[test]
 fn a_transfer_to_a_new_site_leaves_out_the_buckets_that_stay() {
     let mut options = options("eu=3", "eu=3");
     options.strong.clients = 1;
-    let mut story = Story::with(options);
-    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
-    story.put(EU, 0, None);
-    stage_placement(&mut story, PLACEMENT, "eu=3,us=3");
-    commit_staged(&mut story);
-    story.wait_until_settled();
-    assert!((US..6).all(|node| story.world.record(node, 0).is_some()));
+    let mut cluster = TestCluster::with_options(options);
+    assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0, None);
+    cluster.put(EU, 0, None);
+    stage_placement(&mut cluster, PLACEMENT, "eu=3,us=3");
+    commit_staged(&mut cluster);
+    cluster.wait_until_settled();
+    assert!((US..6).all(|node| cluster.world.record(node, 0).is_some()));
 }
 
 #[test]
 fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
     let mut options = options("eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
-    let mut story = Story::with(options);
-    story.world.cut_site(0, true, true);
-    story.wait(4_000);
-    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
+    let mut cluster = TestCluster::with_options(options);
+    cluster.world.cut_site(0, true, true);
+    cluster.wait(4_000);
+    assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0, None);
     assert_eq!(
-        put(&mut story, US, STRONG_BUCKET, None).0,
+        put(&mut cluster, US, STRONG_BUCKET, None).0,
         Some(ErrorCode::Unavailable)
     );
 }
@@ -504,26 +504,26 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
     let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
     options.strong.clients = 1;
     options.strong.timeout_ms = 3_000;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     let us = 4;
-    stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
-    commit_staged(&mut story);
-    story.wait(300);
-    story.world.cut_site(0, true, true);
-    story.wait(4_000);
-    story.ring_request(EU, RingRequest::Abort).expect("an abort");
-    story.world.plan_strong();
-    story.wait(15_000);
-    let rejection = put(&mut story, us, STRONG_BUCKET, None).0;
+    stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=3");
+    commit_staged(&mut cluster);
+    cluster.wait(300);
+    cluster.world.cut_site(0, true, true);
+    cluster.wait(4_000);
+    cluster.ring_request(EU, RingRequest::Abort).expect("an abort");
+    cluster.world.plan_strong();
+    cluster.wait(15_000);
+    let rejection = put(&mut cluster, us, STRONG_BUCKET, None).0;
     assert_eq!(rejection, Some(ErrorCode::Unavailable));
     let excuse = "cannot learn of the ring";
     assert!(Excuses::take().to_string().contains(excuse));
 
-    story.world.cut_site(0, false, false);
-    story.wait(3_000);
+    cluster.world.cut_site(0, false, false);
+    cluster.wait(3_000);
     let _ = Excuses::take();
-    assert_eq!(put(&mut story, us, STRONG_BUCKET, None).0, None);
-    story.wait(10_000);
+    assert_eq!(put(&mut cluster, us, STRONG_BUCKET, None).0, None);
+    cluster.wait(10_000);
     assert!(!Excuses::take().to_string().contains(excuse));
 }
 
@@ -531,22 +531,22 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
 fn writes_in_the_home_site_stay_local_whoever_has_written_before() {
     let mut options = options("eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
-    let mut story = Story::with(options);
+    let mut cluster = TestCluster::with_options(options);
     for remote in US..6 {
         let key = remote.to_string();
         for node in [remote, 0, 1, 2, remote, 2, 1, 0] {
-            let (error, took) = put_key(&mut story, node, STRONG_BUCKET, &key, None);
+            let (error, took) = put_key(&mut cluster, node, STRONG_BUCKET, &key, None);
             assert_eq!((error, took / (2 * DELAY)), (None, u64::from(node >= US)));
-            story.wait(200);
+            cluster.wait(200);
         }
     }
 }
 
 #[test]
 fn a_node_knows_in_which_buckets_it_has_a_quorum() {
-    let has_quorum = |story: &Story, bucket| {
+    let has_quorum = |cluster: &TestCluster, bucket| {
         [EU, US].map(|node| {
-            let machine = story.world.processes[node].machine.as_ref();
+            let machine = cluster.world.processes[node].machine.as_ref();
             machine.unwrap().view().has_quorum(bucket).unwrap()
         })
     };
@@ -557,72 +557,72 @@ fn a_node_knows_in_which_buckets_it_has_a_quorum() {
     ] {
         let mut options = options(counts, counts);
         options.strong.clients = 1;
-        let mut story = Story::with(options);
-        story.world.cut_site(0, true, true);
-        story.wait(4_000);
-        assert_eq!(has_quorum(&story, LWW_BUCKET), plain);
-        assert_eq!(has_quorum(&story, STRONG_BUCKET), strong);
-        story.world.crash(EU, Some(100 * MS));
-        story.wait(10_000);
-        assert_eq!(has_quorum(&story, STRONG_BUCKET), [after_restart, false]);
+        let mut cluster = TestCluster::with_options(options);
+        cluster.world.cut_site(0, true, true);
+        cluster.wait(4_000);
+        assert_eq!(has_quorum(&cluster, LWW_BUCKET), plain);
+        assert_eq!(has_quorum(&cluster, STRONG_BUCKET), strong);
+        cluster.world.crash(EU, Some(100 * MS));
+        cluster.wait(10_000);
+        assert_eq!(has_quorum(&cluster, STRONG_BUCKET), [after_restart, false]);
     }
 }
 
 /// Returns three nodes that have staged other counts for a bucket with this R and W.
-fn with_staged_n(r: u8, w: u8, counts: &str) -> Story {
+fn with_staged_n(r: u8, w: u8, counts: &str) -> TestCluster {
     let mut options = sized_options(&[3], "eu=3", "eu=3");
     options.sites.overlap_quorums = Some((r, w));
-    let mut story = Story::with(options);
-    stage_placement(&mut story, OVERLAP_BUCKET, counts);
-    story
+    let mut cluster = TestCluster::with_options(options);
+    stage_placement(&mut cluster, OVERLAP_BUCKET, counts);
+    cluster
 }
 
-fn isolate(story: &mut Story, node: usize) {
-    for other in (0..story.world.processes.len()).filter(|other| *other != node) {
-        story.world.network.set_cut(node, other, true);
-        story.world.network.set_cut(other, node, true);
+fn isolate(cluster: &mut TestCluster, node: usize) {
+    for other in (0..cluster.world.processes.len()).filter(|other| *other != node) {
+        cluster.world.network.set_cut(node, other, true);
+        cluster.world.network.set_cut(other, node, true);
     }
 }
 
 #[test]
 fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
-    let mut story = with_staged_n(1, 2, "eu=3");
-    story.world.probe_overlap();
-    story.wait(2_000);
-    let Some(Response::Plan(plan)) = story.request(EU, RingRequest::Plan.with_timeout(1_000), 1_000) else {
+    let mut cluster = with_staged_n(1, 2, "eu=3");
+    cluster.world.probe_overlap();
+    cluster.wait(2_000);
+    let Some(Response::Plan(plan)) = cluster.request(EU, RingRequest::Plan.with_timeout(1_000), 1_000) else {
         panic!("no plan");
     };
     assert_eq!(
         plan.quorums,
         ["bucket overlap: n=2 r=1 w=2 becomes n=3 r=2 w=2"]
     );
-    commit_staged(&mut story);
-    story.wait_until_settled();
-    isolate(&mut story, 2);
-    story.wait(10_000);
+    commit_staged(&mut cluster);
+    cluster.wait_until_settled();
+    isolate(&mut cluster, 2);
+    cluster.wait(10_000);
 }
 
 /// The node that has missed the switch reads its own copy alone, so every write must still reach it.
 #[test]
 fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
-    let mut story = with_staged_n(1, 3, "eu=2");
-    let digest = story.plan_digest(EU).expect("a plan");
-    story.start_ring(EU, commit(&digest));
-    while story.config().phase != Phase::Switched {
-        story.world.step();
+    let mut cluster = with_staged_n(1, 3, "eu=2");
+    let digest = cluster.plan_digest(EU).expect("a plan");
+    cluster.start_ring(EU, commit(&digest));
+    while cluster.config().phase != Phase::Switched {
+        cluster.world.step();
     }
-    let is_behind = |story: &Story, node: usize| {
-        let machine = story.world.processes[node].machine.as_ref();
+    let is_behind = |cluster: &TestCluster, node: usize| {
+        let machine = cluster.world.processes[node].machine.as_ref();
         machine.unwrap().view().config().phase == Phase::Moving
     };
-    let behind = (0..3).find(|node| is_behind(&story, *node)).unwrap();
-    isolate(&mut story, behind);
+    let behind = (0..3).find(|node| is_behind(&cluster, *node)).unwrap();
+    isolate(&mut cluster, behind);
     // The decision may be on its way already.
-    story.world.crash(behind, Some(100 * MS));
-    story.wait(4_000);
-    assert!(is_behind(&story, behind));
+    cluster.world.crash(behind, Some(100 * MS));
+    cluster.wait(4_000);
+    assert!(is_behind(&cluster, behind));
     for _ in 0..20 {
-        let (error, _) = put(&mut story, (behind + 1) % 3, OVERLAP_BUCKET, None);
+        let (error, _) = put(&mut cluster, (behind + 1) % 3, OVERLAP_BUCKET, None);
         assert_eq!(error, Some(ErrorCode::Unavailable));
     }
 }
@@ -632,83 +632,83 @@ fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
 fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.anti_entropy.interval = Duration::from_secs(30);
-    let mut story = Story::with(options);
-    story.world.cut_site(0, true, true);
-    isolate(&mut story, 2);
+    let mut cluster = TestCluster::with_options(options);
+    cluster.world.cut_site(0, true, true);
+    isolate(&mut cluster, 2);
     for key in 0..200 {
-        story.put(EU, key, None);
+        cluster.put(EU, key, None);
     }
-    story.world.network.heal();
-    story.world.poll_convergence();
+    cluster.world.network.heal();
+    cluster.world.poll_convergence();
     let has_ended = (200..1_200).any(|key| {
-        story.put(key as usize % 6, key, None);
-        story.wait(20);
-        story.world.convergence.completed_waits > 0
+        cluster.put(key as usize % 6, key, None);
+        cluster.wait(20);
+        cluster.world.convergence.completed_waits > 0
     });
     assert!(has_ended);
-    assert!((0..200).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
+    assert!((0..200).all(|key| (0..6).all(|node| cluster.world.record(node, key).is_some())));
 }
 
 #[test]
 fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
     let mut options = sized_options(&[5], "eu=3", "eu=3");
     options.strong.clients = 1;
-    let mut story = Story::with(options);
-    let (old, _) = story.world.layout.strong_record_key(b"k");
-    stage_placement(&mut story, STRONG_PLACEMENT, "eu=5");
+    let mut cluster = TestCluster::with_options(options);
+    let (old, _) = cluster.world.layout.strong_record_key(b"k");
+    stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=5");
     // The change cannot end while a member is down.
-    story.world.crash(
+    cluster.world.crash(
         *old.iter().rfind(|node| **node != EU).expect("three owners"),
         None,
     );
-    commit_staged(&mut story);
-    story.wait(1_000);
+    commit_staged(&mut cluster);
+    cluster.wait(1_000);
     let gateway = *old
         .iter()
-        .find(|node| story.world.processes[**node].is_up())
+        .find(|node| cluster.world.processes[**node].is_up())
         .expect("two owners");
-    assert_eq!(put_key(&mut story, gateway, STRONG_BUCKET, "k", None).0, None);
+    assert_eq!(put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0, None);
     (0..5)
         .filter(|node| !old.contains(node))
-        .for_each(|node| story.world.crash(node, None));
+        .for_each(|node| cluster.world.crash(node, None));
     assert!(
-        put_key(&mut story, gateway, STRONG_BUCKET, "k", None)
+        put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None)
             .0
             .is_some()
     );
-    assert_eq!(story.config().phase, Phase::Moving);
+    assert_eq!(cluster.config().phase, Phase::Moving);
 }
 
 #[test]
 fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
-    let mut story = two_sites();
+    let mut cluster = two_sites();
     let restarted = EU + 1;
     for node in US..6 {
-        story.world.network.set_cut(restarted, node, true);
-        story.world.network.set_cut(node, restarted, true);
+        cluster.world.network.set_cut(restarted, node, true);
+        cluster.world.network.set_cut(node, restarted, true);
     }
-    story.world.crash(restarted, Some(100 * MS));
-    story.wait(4_000);
-    stage_placement(&mut story, STRONG_PLACEMENT, "us=3");
-    commit_staged(&mut story);
-    story.wait(1_000);
-    let machine = story.world.processes[restarted].machine.as_ref();
+    cluster.world.crash(restarted, Some(100 * MS));
+    cluster.wait(4_000);
+    stage_placement(&mut cluster, STRONG_PLACEMENT, "us=3");
+    commit_staged(&mut cluster);
+    cluster.wait(1_000);
+    let machine = cluster.world.processes[restarted].machine.as_ref();
     assert!(machine.is_some_and(|node| node.view().is_accepted_by_site_only()));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
-    let mut story = Story::with(sized_options(&[4, 3], "eu=3,us=3", "eu=3"));
-    let (crossed, _) = story.put(6, 0, None);
-    story.wait(200);
-    story.world.cut_site(1, true, true);
-    let (stranded, response) = story.put(6, 1, None);
+    let mut cluster = TestCluster::with_options(sized_options(&[4, 3], "eu=3,us=3", "eu=3"));
+    let (crossed, _) = cluster.put(6, 0, None);
+    cluster.wait(200);
+    cluster.world.cut_site(1, true, true);
+    let (stranded, response) = cluster.put(6, 1, None);
     assert_eq!(response.code(), None);
-    story.world.lose_site(1);
-    assert!(!story.world.history.op(crossed).may_be_lost());
-    assert!(story.world.history.op(stranded).may_be_lost());
-    story.end();
+    cluster.world.lose_site(1);
+    assert!(!cluster.world.history.op(crossed).may_be_lost());
+    assert!(cluster.world.history.op(stranded).may_be_lost());
+    cluster.finish();
 }
 
 #[test]
@@ -717,15 +717,15 @@ fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
     for phase in [Phase::Moving, Phase::Switched] {
         let mut options = sized_options(&[4, 3], "eu=3,us=3", "eu=3");
         options.workload.keys = 10;
-        let mut story = Story::with(options);
-        story.put(EU, 0, None);
-        let digest = story.stage(EU, &[(NodeChange::Weight, EU)]);
-        story.start_ring(EU, commit(&digest));
-        while story.config().phase != phase {
-            story.wait(1);
+        let mut cluster = TestCluster::with_options(options);
+        cluster.put(EU, 0, None);
+        let digest = cluster.stage(EU, &[(NodeChange::Weight, EU)]);
+        cluster.start_ring(EU, commit(&digest));
+        while cluster.config().phase != phase {
+            cluster.wait(1);
         }
-        story.world.lose_site(1);
-        story.end();
+        cluster.world.lose_site(1);
+        cluster.finish();
     }
 }
 
@@ -734,17 +734,17 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;
     options.strong.clients = 1;
-    let mut story = Story::with(options);
-    story.wait(2_000);
-    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
-    story.wait(200);
+    let mut cluster = TestCluster::with_options(options);
+    cluster.wait(2_000);
+    assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0, None);
+    cluster.wait(200);
     let request = FeedRequest {
         bucket: STRONG_BUCKET.to_owned(),
         limit: 100,
         timeout_ms: 3_000,
         ..FeedRequest::default()
     };
-    let Some(Response::Feed(page)) = story.request(EU, Request::Feed(request), 3_000) else {
+    let Some(Response::Feed(page)) = cluster.request(EU, Request::Feed(request), 3_000) else {
         panic!("no page");
     };
     assert!(
@@ -757,24 +757,24 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_that_outlasts_a_change_of_placement_leaves_the_right_hash_on_disk() {
-    let mut story = Story::with(sized_options(&[3], "eu=3", "eu=3"));
-    story.put(EU, 0, None);
-    story.wait(3_000);
+    let mut cluster = TestCluster::with_options(sized_options(&[3], "eu=3", "eu=3"));
+    cluster.put(EU, 0, None);
+    cluster.wait(3_000);
     let change = StagedChange::Bucket {
-        name: story.world.options.bucket().to_owned(),
+        name: cluster.world.options.bucket().to_owned(),
         target: Target::Placement(STRONG_PLACEMENT.to_owned()),
     };
-    story.ring_request(EU, RingRequest::Stage(change)).expect("staged");
-    let digest = story.plan_digest(EU).expect("a plan");
-    story.world.processes[2].disk.set_slow(true);
-    story.start_ring(EU, commit(&digest));
+    cluster.ring_request(EU, RingRequest::Stage(change)).expect("staged");
+    let digest = cluster.plan_digest(EU).expect("a plan");
+    cluster.world.processes[2].disk.set_slow(true);
+    cluster.start_ring(EU, commit(&digest));
     for key in 1..200 {
-        let op = story.prepare_write(key, false, None, Condition::None);
-        story.start_write(EU, op);
-        story.wait(5);
+        let op = cluster.prepare_write(key, false, None, Condition::None);
+        cluster.start_write(EU, op);
+        cluster.wait(5);
     }
-    story.wait(10_000);
-    story.world.crash(2, None);
-    story.world.start(2);
-    story.wait(1);
+    cluster.wait(10_000);
+    cluster.world.crash(2, None);
+    cluster.world.start(2);
+    cluster.wait(1);
 }

@@ -8,8 +8,8 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_sim::{
     Options,
     process::Process,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
 };
@@ -24,7 +24,7 @@ const TIMEOUT_MS: u32 = 2_000;
 
 /// A cluster with strong keys that serve as logs: each write appends one byte.
 struct AppendLogs {
-    story: Story,
+    cluster: TestCluster,
     n: u8,
     expected_lengths: [usize; KEYS as usize],
     last_op_id: u128,
@@ -35,10 +35,10 @@ struct AppendLogs {
 impl AppendLogs {
     /// Starts a cluster, and gives each key `n` owners.
     fn with(options: Options, n: u8) -> Self {
-        let mut story = Story::with(options);
-        story.fill_bucket(0, BUCKET, n, KEYS.into());
+        let mut cluster = TestCluster::with_options(options);
+        cluster.fill_bucket(0, BUCKET, n, KEYS.into());
         Self {
-            story,
+            cluster,
             n,
             expected_lengths: [0; KEYS as usize],
             last_op_id: KEYS.into(),
@@ -52,8 +52,8 @@ impl AppendLogs {
         options.nodes = members;
         options.spare = 3;
         let mut logs = Self::with(options, n);
-        let digest = logs.story.stage(0, changes);
-        logs.story
+        let digest = logs.cluster.stage(0, changes);
+        logs.cluster
             .ring_request(0, commit(&digest))
             .expect("it is agreed on");
         logs
@@ -62,7 +62,7 @@ impl AppendLogs {
     /// Returns whether a majority of the key's old owners is up, and also a majority of its new owners.
     fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
         let token = Token::of(config.ring.seed(), BUCKET, key);
-        let processes = &self.story.world.processes;
+        let processes = &self.cluster.world.processes;
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
         let mut rings = [config.read_ring()].into_iter().chain(config.write_only_ring());
         rings.all(|ring| {
@@ -73,7 +73,7 @@ impl AppendLogs {
 
     /// Reads, appends to and reads again every key whose old and new owners each have a majority up.
     fn check_all_keys(&mut self, phase: Phase) {
-        let config = self.story.config();
+        let config = self.cluster.config();
         let before = self.last_op_id;
         for number in 0..usize::from(KEYS) {
             let key = Bytes::from(number.to_string());
@@ -85,7 +85,7 @@ impl AppendLogs {
             }
         }
         assert!(before < self.last_op_id, "no key was used");
-        assert_eq!((config.phase, self.story.config().phase), (phase, phase));
+        assert_eq!((config.phase, self.cluster.config().phase), (phase, phase));
     }
 
     fn read_length(&mut self, key: &Bytes) -> usize {
@@ -95,29 +95,29 @@ impl AppendLogs {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let response = self.story.request(self.gateway, get, TIMEOUT_MS);
+        let response = self.cluster.request(self.gateway, get, TIMEOUT_MS);
         let Some(Response::Got(got)) = response else {
-            panic!("{}: {response:?}", self.story.config().note);
+            panic!("{}: {response:?}", self.cluster.config().note);
         };
         got.siblings[0].value.as_ref().map_or(0, Bytes::len)
     }
 
     fn append(&mut self, key: &Bytes) {
         self.last_op_id += 1;
-        let response = self.story.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
+        let response = self.cluster.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
         let is_written = matches!(response, Some(Response::Written(_)));
-        assert!(is_written, "{}: {response:?}", self.story.config().note);
+        assert!(is_written, "{}: {response:?}", self.cluster.config().note);
     }
 
     /// Kills a node, so that the ring change stays in its current phase.
     fn crash_and_wait(&mut self, node: usize) {
-        self.story.world.crash(node, None);
-        self.story.wait(10_000);
+        self.cluster.world.crash(node, None);
+        self.cluster.wait(10_000);
     }
 
     /// Waits until the first node leaves the `Moving` phase, and so switches reads to the new ring.
     fn wait_for_read_switch(&mut self) {
-        let world = &mut self.story.world;
+        let world = &mut self.cluster.world;
         for _ in 0..3_000_000 {
             if world.rings.newest().phase != Phase::Moving {
                 return;
@@ -129,11 +129,11 @@ impl AppendLogs {
 
     /// Checks that the ring lacks `nodes` but has all other founders, and that no node waits for `dead`.
     fn assert_ring_lacks(&mut self, nodes: &[usize], dead: usize) {
-        let config = self.story.config();
-        let processes = &self.story.world.processes;
+        let config = self.cluster.config();
+        let processes = &self.cluster.world.processes;
         for (at, node) in processes.iter().enumerate() {
             let is_member = config.ring.member(node.id).is_some();
-            let is_founder = at < self.story.world.options.nodes;
+            let is_founder = at < self.cluster.world.options.nodes;
             assert!(!is_member || !nodes.contains(&at), "{}", node.name);
             assert!(
                 is_member || nodes.contains(&at) || !is_founder,
@@ -142,18 +142,18 @@ impl AppendLogs {
             );
         }
         let name = processes[dead].name.clone();
-        self.story.wait(5_000);
-        assert!(self.story.reports_change_done(0));
-        let Some(Response::Status(status)) = self.story.request(0, Request::Status, TIMEOUT_MS) else {
+        self.cluster.wait(5_000);
+        assert!(self.cluster.reports_change_done(0));
+        let Some(Response::Status(status)) = self.cluster.request(0, Request::Status, TIMEOUT_MS) else {
             panic!("no status");
         };
         assert!(status.nodes.iter().all(|node| node.name != name));
     }
 
     fn finish(mut self) {
-        self.story.wait_until_settled();
+        self.cluster.wait_until_settled();
         self.check_all_keys(Phase::Stable);
-        self.story.end();
+        self.cluster.finish();
     }
 }
 
@@ -201,17 +201,17 @@ fn members_that_join_or_leave_vote_in_both_steps() {
             let mut logs = AppendLogs::with_ring_change(seed, members, n, changes);
             logs.crash_and_wait(1);
             logs.check_all_keys(Phase::Moving);
-            logs.story.world.start(1);
+            logs.cluster.world.start(1);
             logs.wait_for_read_switch();
             let is_behind = |node: &Process| {
                 let machine = node.machine.as_ref();
                 machine.is_some_and(|node| node.view().config().phase == Phase::Moving)
             };
-            let late = (1..=2).find(|node| is_behind(&logs.story.world.processes[*node]));
+            let late = (1..=2).find(|node| is_behind(&logs.cluster.world.processes[*node]));
             let late = late.expect("only one node has switched");
             logs.crash_and_wait(late);
             logs.check_all_keys(Phase::Switched);
-            logs.story.world.start(late);
+            logs.cluster.world.start(late);
             logs.finish();
         }
     }
@@ -227,11 +227,11 @@ fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
         let mut logs = AppendLogs::with_ring_change(13, members, n, &joins);
         logs.crash_and_wait(2);
         logs.check_all_keys(Phase::Moving);
-        logs.story.world.start(2);
-        logs.story.wait_until_settled();
+        logs.cluster.world.start(2);
+        logs.cluster.wait_until_settled();
         logs.crash_and_wait(1);
         logs.check_all_keys(Phase::Stable);
-        logs.story.world.start(1);
+        logs.cluster.world.start(1);
         logs.finish();
     }
 }
@@ -246,35 +246,35 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
         options.nodes = members;
         // Anti-entropy must not deliver the write first.
         options.anti_entropy.interval = Duration::from_hours(1);
-        let mut story = Story::with(options);
-        story.fill_bucket(0, BUCKET, n, 0);
+        let mut cluster = TestCluster::with_options(options);
+        cluster.fill_bucket(0, BUCKET, n, 0);
         let missing = 0..stay / 2 + 1;
         for node in missing.clone() {
-            story.world.crash(node, None);
+            cluster.world.crash(node, None);
         }
         let keys = (0..KEYS).map(|key| Bytes::from(key.to_string()));
         let mut logs = AppendLogs {
-            story,
+            cluster,
             n,
             expected_lengths: [1; KEYS as usize],
             last_op_id: 0,
             gateway: members - 1,
         };
-        logs.story.wait(10_000);
+        logs.cluster.wait(10_000);
         for key in keys {
             logs.append(&key);
         }
         let leaves: Vec<_> = (stay..members).map(|node| (NodeChange::Leave, node)).collect();
-        let digest = logs.story.stage(logs.gateway, &leaves);
-        logs.story
+        let digest = logs.cluster.stage(logs.gateway, &leaves);
+        logs.cluster
             .ring_request(logs.gateway, commit(&digest))
             .expect("it is agreed on");
         for node in missing.clone() {
-            logs.story.world.start(node);
+            logs.cluster.world.start(node);
         }
         logs.wait_for_read_switch();
         for node in missing {
-            let records = logs.story.world.processes[node].disk.objects();
+            let records = logs.cluster.world.processes[node].disk.objects();
             assert_eq!(records.map(|records| records.len()), Some(KEYS.into()));
         }
         logs.gateway = 0;
@@ -287,7 +287,7 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
 #[test]
 fn the_last_member_of_two_serves_when_the_other_is_given_up() {
     let mut logs = AppendLogs::with_ring_change(15, 1, 3, &[(NodeChange::Join, 1)]);
-    logs.story.wait_until_settled();
+    logs.cluster.wait_until_settled();
     logs.check_all_keys(Phase::Stable);
     logs.crash_and_wait(1);
     let get = Request::Get(GetRequest {
@@ -296,16 +296,16 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
         timeout_ms: TIMEOUT_MS,
         ..GetRequest::default()
     });
-    let response = logs.story.request(0, get, TIMEOUT_MS);
+    let response = logs.cluster.request(0, get, TIMEOUT_MS);
     assert!(
         matches!(response, Some(Response::Error(_))),
         "a member that is down counts"
     );
-    let digest = logs.story.stage(0, &[(NodeChange::Remove, 1)]);
-    logs.story
+    let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 1)]);
+    logs.cluster
         .ring_request(0, forced_commit(&digest))
         .expect("it needs no majority");
-    logs.story.wait_until_settled();
+    logs.cluster.wait_until_settled();
     logs.check_all_keys(Phase::Stable);
 }
 
@@ -318,20 +318,20 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
         let mut logs = AppendLogs::with_ring_change(7, 3, n, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]);
         logs.crash_and_wait(1);
         logs.check_all_keys(Phase::Moving);
-        let before = logs.story.config();
-        let world = &mut logs.story.world;
+        let before = logs.cluster.config();
+        let world = &mut logs.cluster.world;
         world.replace_directory(3, None, DiskImage::default());
         world.start(3);
-        logs.story.wait(10_000);
-        let after = logs.story.config();
-        let id = logs.story.world.processes[3].id;
+        logs.cluster.wait(10_000);
+        let after = logs.cluster.config();
+        let id = logs.cluster.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
         assert_ne!(after.strong_directory(id), before.strong_directory(id));
         logs.check_all_keys(Phase::Moving);
-        logs.story.world.start(1);
-        logs.story.wait_until_settled();
-        logs.story.wait(10_000);
-        let settled = logs.story.config();
+        logs.cluster.world.start(1);
+        logs.cluster.wait_until_settled();
+        logs.cluster.wait(10_000);
+        let settled = logs.cluster.config();
         assert_eq!(settled.epoch.get(), after.epoch.get() + 2, "no rebuild");
         logs.finish();
     }
@@ -354,19 +354,19 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
             if phase == Phase::Switched {
                 // Slow this node's disk, so that it is not the first to adopt the phase in which reads use
                 // the new ring.
-                logs.story.world.processes[lost].disk.set_slow(true);
+                logs.cluster.world.processes[lost].disk.set_slow(true);
                 logs.wait_for_read_switch();
-                logs.story.world.processes[lost].disk.set_slow(false);
+                logs.cluster.world.processes[lost].disk.set_slow(false);
             } else if phase == Phase::Stable {
-                logs.story.wait_until_settled();
+                logs.cluster.wait_until_settled();
             }
             logs.crash_and_wait(lost);
             logs.check_all_keys(phase);
-            let digest = logs.story.stage(2, &[(NodeChange::Remove, lost)]);
-            logs.story
+            let digest = logs.cluster.stage(2, &[(NodeChange::Remove, lost)]);
+            logs.cluster
                 .ring_request(2, commit(&digest))
                 .expect("it is agreed on");
-            logs.story.wait_until_settled();
+            logs.cluster.wait_until_settled();
             logs.check_all_keys(Phase::Stable);
             let gone = if phase == Phase::Moving {
                 joins
@@ -387,17 +387,17 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
     logs.check_all_keys(Phase::Moving);
     logs.crash_and_wait(3);
     let digest = logs
-        .story
+        .cluster
         .stage(0, &[(NodeChange::Remove, 2), (NodeChange::Remove, 3)]);
-    let rejected = logs.story.ring_request(0, commit(&digest)).unwrap_err();
+    let rejected = logs.cluster.ring_request(0, commit(&digest)).unwrap_err();
     assert_eq!(
         rejected.map(|error| error.code),
         Some(ErrorCode::Unavailable)
     );
-    logs.story
+    logs.cluster
         .ring_request(0, forced_commit(&digest))
         .expect("it needs no majority");
-    logs.story.wait_until_settled();
+    logs.cluster.wait_until_settled();
     logs.assert_ring_lacks(&[2, 3, 4], 2);
     logs.check_all_keys(Phase::Stable);
 }
@@ -412,18 +412,18 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
         let mut logs = AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
         if verb == NodeChange::Join {
             logs.crash_and_wait(5);
-            logs.story
+            logs.cluster
                 .ring_request(0, RingRequest::Abort)
                 .expect("it is taken back");
         }
-        logs.story.wait_until_settled();
+        logs.cluster.wait_until_settled();
         for node in 0..6 {
-            logs.story.world.crash(node, None);
+            logs.cluster.world.crash(node, None);
         }
         for node in 0..3 {
-            logs.story.world.start(node);
+            logs.cluster.world.start(node);
         }
-        logs.story.wait(10_000);
+        logs.cluster.wait(10_000);
         logs.check_all_keys(Phase::Stable);
     }
 }
@@ -436,21 +436,21 @@ fn dead_nodes_are_given_up_one_after_the_other() {
     // In the smaller ring, the two dead nodes are half of the members, so the commit needs force.
     for (members, force) in [(5, false), (4, true)] {
         let mut logs = AppendLogs::with_ring_change(12, members, 3, &[(NodeChange::Weight, 0)]);
-        logs.story.wait_until_settled();
+        logs.cluster.wait_until_settled();
         logs.crash_and_wait(2);
-        let digest = logs.story.stage(0, &[(NodeChange::Remove, 2)]);
-        logs.story
+        let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 2)]);
+        logs.cluster
             .ring_request(0, commit(&digest))
             .expect("it is agreed on");
         logs.crash_and_wait(3);
-        let digest = logs.story.stage(0, &[(NodeChange::Remove, 3)]);
+        let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 3)]);
         let request = if force {
             forced_commit(&digest)
         } else {
             commit(&digest)
         };
-        logs.story.ring_request(0, request).expect("it is agreed on");
-        logs.story.wait_until_settled();
+        logs.cluster.ring_request(0, request).expect("it is agreed on");
+        logs.cluster.wait_until_settled();
         logs.assert_ring_lacks(&[2, 3], 2);
         logs.check_all_keys(Phase::Stable);
     }
@@ -464,14 +464,14 @@ fn reads_keep_away_from_a_slow_owner() {
         options.nodes = 3;
         let mut logs = AppendLogs::with(options, 3);
         // Reads of other buckets measure both peers once.
-        logs.story.get(0, 0, 3);
+        logs.cluster.get(0, 0, 3);
         let mut time_reads = |slow, reads| {
-            logs.story.world.network.slow_down(slow, 20);
-            let began = logs.story.world.now;
+            logs.cluster.world.network.slow_down(slow, 20);
+            let began = logs.cluster.world.now;
             for _ in 0..reads {
                 logs.read_length(&Bytes::from_static(b"0"));
             }
-            logs.story.world.now - began
+            logs.cluster.world.now - began
         };
         let usual = time_reads(None, 100);
         time_reads(Some(slow), 20);
@@ -485,60 +485,60 @@ fn reads_keep_away_from_a_slow_owner() {
 fn a_proposer_reports_the_limit_for_which_it_refuses() {
     let mut options = Options::fault_free(14);
     options.limits.store_bytes_max = 1;
-    let mut story = AppendLogs::with(options, 1).story;
+    let mut cluster = AppendLogs::with(options, 1).cluster;
     let rejection = Event::Rejected {
         limit: Limit::StoreQueueBytes,
     };
     let has_rejected =
-        |story: &Story| (0..5).any(|node| story.has_reported(node, |it| *it == rejection));
-    story.world.events = Some(Vec::new());
+        |cluster: &TestCluster| (0..5).any(|node| cluster.has_reported(node, |it| *it == rejection));
+    cluster.world.events = Some(Vec::new());
     let writes: Vec<u64> = (0..KEYS)
         .map(|number| {
             let put = append(&number.to_string().into(), 100 + u128::from(number));
-            story.start_admin(0, put, TIMEOUT_MS)
+            cluster.start_admin(0, put, TIMEOUT_MS)
         })
         .collect();
     let failed = writes
         .into_iter()
-        .filter_map(|write| story.await_result(write).code());
-    assert!(failed.count() > 0 && has_rejected(&story));
+        .filter_map(|write| cluster.await_result(write).code());
+    assert!(failed.count() > 0 && has_rejected(&cluster));
 }
 
 /// The replica that reads have preferred stops, and no write has measured it.
 #[test]
 fn a_strong_read_is_hedged_after_the_usual_time_of_its_replica() {
-    let mut story = Story::begin(460);
-    story.fill_bucket(0, BUCKET, 3, 1);
-    let token = Token::of(story.config().ring.seed(), BUCKET, b"0");
-    let owners = story.config().ring.owners(token, Placement::new(3));
-    let number = |id| story.world.processes.iter().position(|node| node.id == id);
+    let mut cluster = TestCluster::new(460);
+    cluster.fill_bucket(0, BUCKET, 3, 1);
+    let token = Token::of(cluster.config().ring.seed(), BUCKET, b"0");
+    let owners = cluster.config().ring.owners(token, Placement::new(3));
+    let number = |id| cluster.world.processes.iter().position(|node| node.id == id);
     let [reader, others @ ..] = [0, 1, 2].map(|at| number(owners[at]).unwrap());
-    let read_ms = |story: &mut Story| {
+    let read_ms = |cluster: &mut TestCluster| {
         let get = GetRequest {
             bucket: BUCKET.to_owned(),
             key: "0".into(),
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         };
-        let began = story.world.now;
-        let got = story.request(reader, Request::Get(get), TIMEOUT_MS);
+        let began = cluster.world.now;
+        let got = cluster.request(reader, Request::Get(get), TIMEOUT_MS);
         assert!(matches!(got, Some(Response::Got(_))), "{got:?}");
-        (story.world.now - began) / 1_000_000
+        (cluster.world.now - began) / 1_000_000
     };
     for paused in others {
         for _ in 0..100 {
-            read_ms(&mut story);
+            read_ms(&mut cluster);
         }
-        story.world.pause(paused);
-        let took = read_ms(&mut story);
+        cluster.world.pause(paused);
+        let took = read_ms(&mut cluster);
         assert!(took < 10, "{took} ms");
-        story.world.resume(paused);
+        cluster.world.resume(paused);
     }
-    let view = story.world.processes[reader]
+    let view = cluster.world.processes[reader]
         .machine
         .as_ref()
         .unwrap()
         .view();
     assert!(view.hedging().hedged() > 0);
-    story.end();
+    cluster.finish();
 }

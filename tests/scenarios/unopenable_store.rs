@@ -12,8 +12,8 @@ use quorate_core::{
 use quorate_ring::NodeId;
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::{key_layout::KeyLayout, rng::Rng},
@@ -22,33 +22,33 @@ use quorate_sim::{
 const KEYS: u32 = 8;
 
 /// Returns a cluster in which every key has a value.
-fn filled_cluster(seed: u64, nodes: u8) -> Story {
+fn filled_cluster(seed: u64, nodes: u8) -> TestCluster {
     let mut options = Options::fault_free(seed);
     options.nodes = nodes.into();
     options.workload.keys = KEYS as usize;
-    let mut story = Story::with(options);
-    story.wait(1_000);
+    let mut cluster = TestCluster::with_options(options);
+    cluster.wait(1_000);
     for key in 0..KEYS {
-        assert_eq!(story.put(0, key, None).1.code(), None);
+        assert_eq!(cluster.put(0, key, None).1.code(), None);
     }
-    story.wait(500);
-    story
+    cluster.wait(500);
+    cluster
 }
 
 fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-fn collect_member_reports(story: &mut Story, node: usize) -> BTreeMap<NodeId, JoinResponse> {
+fn collect_member_reports(cluster: &mut TestCluster, node: usize) -> BTreeMap<NodeId, JoinResponse> {
     let mut responses = BTreeMap::new();
-    for peer in 0..story.world.processes.len() {
-        let process = &mut story.world.processes[peer];
-        let moment = process.clock.moment(story.world.now);
+    for peer in 0..cluster.world.processes.len() {
+        let process = &mut cluster.world.processes[peer];
+        let moment = process.clock.moment(cluster.world.now);
         if let Some(machine) = &mut process.machine {
             let response =
                 machine.handle_unopenable_report(moment, &KeyLayout::member(&node_name(node)), "corrupt");
             responses.extend(response.ok().map(|welcome| (process.id, welcome)));
-            story.world.handle_outputs(peer);
+            cluster.world.handle_outputs(peer);
         }
     }
     responses
@@ -56,89 +56,89 @@ fn collect_member_reports(story: &mut Story, node: usize) -> BTreeMap<NodeId, Jo
 
 /// Restarts a node with a store that cannot be opened, as the server does. If the store is set aside, checks
 /// on the disks that each of its records is on both other replicas, and that those are running.
-fn start_unopenable(story: &mut Story, node: usize) -> Result<(), RebuildBlocker> {
-    story.world.crash(node, None);
-    let responses = collect_member_reports(story, node);
-    let processes = &story.world.processes;
+fn start_unopenable(cluster: &mut TestCluster, node: usize) -> Result<(), RebuildBlocker> {
+    cluster.world.crash(node, None);
+    let responses = collect_member_reports(cluster, node);
+    let processes = &cluster.world.processes;
     check_rebuild(processes[node].id, &responses)?;
     for key in processes[node].disk.keys(Table::Objects) {
         let running = processes.iter().filter(|process| process.is_up());
         let copies = running.filter(|process| process.disk.synced(Table::Objects, &key).is_some());
         assert_eq!(copies.count(), 2, "a replica lacks {key:?}");
     }
-    story.world.start_without_store(node);
+    cluster.world.start_without_store(node);
     Ok(())
 }
 
 /// The oracles excuse losses after a store was set aside, so this checks the values itself.
-fn assert_fully_replicated(mut story: Story) {
-    story.wait(10_000);
+fn assert_fully_replicated(mut cluster: TestCluster) {
+    cluster.wait(10_000);
     for key in 0..KEYS {
-        assert_eq!(story.get(0, key, 3).ops().len(), 1);
-        let nodes = 0..story.world.processes.len();
+        assert_eq!(cluster.get(0, key, 3).ops().len(), 1);
+        let nodes = 0..cluster.world.processes.len();
         assert_eq!(
             nodes
-                .filter(|node| story.world.record(*node, key).is_some())
+                .filter(|node| cluster.world.record(*node, key).is_some())
                 .count(),
             3
         );
     }
-    story.end();
+    cluster.finish();
 }
 
 #[test]
 fn an_unopenable_store_is_rebuilt_once_all_other_replicas_are_up() {
-    let mut story = filled_cluster(1, 3);
-    story.world.crash(1, None);
+    let mut cluster = filled_cluster(1, 3);
+    cluster.world.crash(1, None);
     assert_eq!(
-        start_unopenable(&mut story, 0),
+        start_unopenable(&mut cluster, 0),
         Err(RebuildBlocker::Unresponsive(node_name(1)))
     );
     // Two corrupt nodes do not rely on each other.
     assert_eq!(
-        start_unopenable(&mut story, 1),
+        start_unopenable(&mut cluster, 1),
         Err(RebuildBlocker::Unresponsive(node_name(0)))
     );
-    story.world.crash(2, None);
-    assert_eq!(start_unopenable(&mut story, 0), Err(RebuildBlocker::NoResponse));
-    story.world.start(1);
-    story.world.start(2);
-    story.wait(5_000);
-    assert_eq!(start_unopenable(&mut story, 0), Ok(()));
-    assert_fully_replicated(story);
+    cluster.world.crash(2, None);
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::NoResponse));
+    cluster.world.start(1);
+    cluster.world.start(2);
+    cluster.wait(5_000);
+    assert_eq!(start_unopenable(&mut cluster, 0), Ok(()));
+    assert_fully_replicated(cluster);
 }
 
 #[test]
 fn an_unopenable_store_is_kept_while_an_empty_replica_is_not_yet_suspended() {
-    let mut story = filled_cluster(2, 3);
-    assert_eq!(start_unopenable(&mut story, 1), Ok(()));
-    story.world.crash(0, None);
-    story.wait(15_000);
-    assert!(!story.config().is_suspended(story.world.processes[1].id));
+    let mut cluster = filled_cluster(2, 3);
+    assert_eq!(start_unopenable(&mut cluster, 1), Ok(()));
+    cluster.world.crash(0, None);
+    cluster.wait(15_000);
+    assert!(!cluster.config().is_suspended(cluster.world.processes[1].id));
     assert_eq!(
-        start_unopenable(&mut story, 0),
+        start_unopenable(&mut cluster, 0),
         Err(RebuildBlocker::NotServing(node_name(1)))
     );
 }
 
 #[test]
 fn an_unopenable_store_is_kept_only_for_gaps_in_its_own_ranges() {
-    let mut story = filled_cluster(3, 5);
-    let [a, b, c] = [0, 1, 2].map(|position| story.owner(0, position));
-    story.world.lose_block(b, 0);
+    let mut cluster = filled_cluster(3, 5);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(0, position));
+    cluster.world.lose_block(b, 0);
     let outside = (0..5).find(|node| ![a, b, c].contains(node)).unwrap();
-    let responses = collect_member_reports(&mut story, outside);
+    let responses = collect_member_reports(&mut cluster, outside);
     assert_eq!(
-        check_rebuild(story.world.processes[outside].id, &responses),
+        check_rebuild(cluster.world.processes[outside].id, &responses),
         Ok(())
     );
-    assert_eq!(start_unopenable(&mut story, a), Err(RebuildBlocker::Gap(node_name(b))));
+    assert_eq!(start_unopenable(&mut cluster, a), Err(RebuildBlocker::Gap(node_name(b))));
 }
 
 #[test]
 fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
-    let mut story = filled_cluster(4, 3);
-    let process = &mut story.world.processes[1];
+    let mut cluster = filled_cluster(4, 3);
+    let process = &mut cluster.world.processes[1];
     process.disk.lose_block(Gap {
         bucket: Some(BucketId(u64::MAX)),
         ..Gap::new(0, 0)
@@ -148,24 +148,24 @@ fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
         .as_mut()
         .unwrap()
         .handle_gaps(process.disk.gaps());
-    assert_eq!(start_unopenable(&mut story, 0), Ok(()));
-    assert_fully_replicated(story);
+    assert_eq!(start_unopenable(&mut cluster, 0), Ok(()));
+    assert_fully_replicated(cluster);
 }
 
 #[test]
 fn an_unopenable_store_is_kept_during_a_ring_change() {
-    let mut story = filled_cluster(5, 5);
-    let digest = story.stage(1, &[(NodeChange::Leave, 4)]);
-    story.ring_request(1, commit(&digest)).expect("the change begins");
-    assert_eq!(start_unopenable(&mut story, 0), Err(RebuildBlocker::RingChange));
+    let mut cluster = filled_cluster(5, 5);
+    let digest = cluster.stage(1, &[(NodeChange::Leave, 4)]);
+    cluster.ring_request(1, commit(&digest)).expect("the change begins");
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::RingChange));
 }
 
 #[test]
 fn an_unopenable_store_is_kept_if_a_bucket_has_one_replica() {
-    let mut story = filled_cluster(6, 3);
-    story.fill_bucket(0, "single", 1, 12);
+    let mut cluster = filled_cluster(6, 3);
+    cluster.fill_bucket(0, "single", 1, 12);
     assert_eq!(
-        start_unopenable(&mut story, 0),
+        start_unopenable(&mut cluster, 0),
         Err(RebuildBlocker::OnlyReplica("single".into()))
     );
 }
@@ -181,9 +181,9 @@ fn an_unopenable_store_is_kept_if_the_others_are_no_majority() {
 
 #[test]
 fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
-    let mut story = filled_cluster(8, 3);
-    let [me, old] = [0, 2].map(|node| story.world.processes[node].id);
-    let mut responses = collect_member_reports(&mut story, 0);
+    let mut cluster = filled_cluster(8, 3);
+    let [me, old] = [0, 2].map(|node| cluster.world.processes[node].id);
+    let mut responses = collect_member_reports(&mut cluster, 0);
     responses.get_mut(&old).unwrap().report = None;
     assert_eq!(
         check_rebuild(me, &responses),
@@ -196,19 +196,19 @@ fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
 fn stores_that_fail_at_random_steps_of_other_rebuilds_lose_no_record() {
     let mut outcomes = [0; 2];
     for seed in 0..6 {
-        let mut story = filled_cluster(seed, 3);
+        let mut cluster = filled_cluster(seed, 3);
         let mut rng = Rng::new(seed, 0);
         for _ in 0..10 {
             let node = *rng.pick(&[0, 1, 2]);
-            let is_kept = start_unopenable(&mut story, node).is_err();
+            let is_kept = start_unopenable(&mut cluster, node).is_err();
             outcomes[usize::from(is_kept)] += 1;
             if is_kept {
                 // The operator has repaired the files.
-                story.world.start(node);
+                cluster.world.start(node);
             }
-            story.wait(1 << rng.between(1, 8));
+            cluster.wait(1 << rng.between(1, 8));
         }
-        assert_fully_replicated(story);
+        assert_fully_replicated(cluster);
     }
     assert!(outcomes.iter().all(|count| *count > 6), "{outcomes:?}");
 }

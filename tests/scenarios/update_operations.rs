@@ -4,27 +4,27 @@ use quorate_core::{
     model::versions::{VersionSet, listing_digest},
     storage::{RecordKey, Table, format},
 };
-use quorate_sim::{story::Story, world::clock::unix_ms};
+use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, GetReply, GetRequest, IndexInfo, Mode, Request,
     Response, UpdateKind, WriteRequest,
 };
 
 /// Returns a cluster in which all nodes own the keys of the bucket `merged`.
-fn with_bucket(mode: Mode, sorted: bool) -> Story {
-    let mut story = Story::begin(1);
+fn with_bucket(mode: Mode, sorted: bool) -> TestCluster {
+    let mut cluster = TestCluster::new(1);
     let options = BucketOptions {
         mode: Some(mode),
         sorted: Some(sorted),
         n: Some(5),
         ..BucketOptions::default()
     };
-    story.request(
+    cluster.request(
         0,
         BucketChange::Create(options).for_bucket("merged").with_timeout(5_000),
         5_000,
     );
-    story
+    cluster
 }
 
 fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
@@ -65,12 +65,12 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
 }
 
 /// Applies an update through the first node, and returns that node's only record.
-fn apply(story: &mut Story, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
+fn apply(cluster: &mut TestCluster, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
     let put = Request::Put(write_request(update, op, resent));
-    let response = story.request(0, put, 5_000);
+    let response = cluster.request(0, put, 5_000);
     assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
-    story.wait(100);
-    let objects = story.world.processes[0].disk.objects().unwrap_or_default();
+    cluster.wait(100);
+    let objects = cluster.world.processes[0].disk.objects().unwrap_or_default();
     let mut records = objects
         .iter()
         .filter_map(|(key, bytes)| format::decode(&RecordKey::parse(key)?, bytes).ok());
@@ -82,16 +82,16 @@ fn apply(story: &mut Story, update: UpdateKind, op: u8, resent: bool) -> Version
 
 #[test]
 fn a_member_that_is_added_again_has_one_value() {
-    let mut story = with_bucket(Mode::Siblings, true);
+    let mut cluster = with_bucket(Mode::Siblings, true);
     for op in 1..12 {
-        let stored = apply(&mut story, UpdateKind::Add, op, false);
+        let stored = apply(&mut cluster, UpdateKind::Add, op, false);
         assert_eq!(stored.siblings().len(), usize::from(op).min(8));
-        assert_eq!(read(&mut story, 2).siblings.len(), 1);
+        assert_eq!(read(&mut cluster, 2).siblings.len(), 1);
     }
 }
 
 /// Reads the key from `r` replicas, through the first node.
-fn read(story: &mut Story, r: u8) -> GetReply {
+fn read(cluster: &mut TestCluster, r: u8) -> GetReply {
     let get = GetRequest {
         bucket: "merged".to_owned(),
         key: "key".into(),
@@ -99,20 +99,20 @@ fn read(story: &mut Story, r: u8) -> GetReply {
         timeout_ms: 5_000,
         ..GetRequest::default()
     };
-    let Some(Response::Got(got)) = story.request(0, Request::Get(get), 5_000) else {
+    let Some(Response::Got(got)) = cluster.request(0, Request::Get(get), 5_000) else {
         panic!("the key is read")
     };
     got
 }
 
 /// Deletes what a read has seen, through the first node.
-fn remove(story: &mut Story, seen: GetReply) {
+fn remove(cluster: &mut TestCluster, seen: GetReply) {
     let delete = WriteRequest {
         value: None,
         context: seen.context,
         ..write_request(UpdateKind::Set, 99, false)
     };
-    let response = story.request(0, Request::Delete(delete), 5_000);
+    let response = cluster.request(0, Request::Delete(delete), 5_000);
     assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
 }
 
@@ -120,54 +120,54 @@ fn remove(story: &mut Story, seen: GetReply) {
 #[test]
 fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
     for earlier in [1, 10] {
-        let mut story = with_bucket(Mode::Siblings, true);
+        let mut cluster = with_bucket(Mode::Siblings, true);
         for op in 1..=earlier {
-            apply(&mut story, UpdateKind::Add, op, false);
+            apply(&mut cluster, UpdateKind::Add, op, false);
         }
-        story.world.isolate(4);
+        cluster.world.isolate(4);
         let first = WriteRequest {
             w: Some(1),
             ..write_request(UpdateKind::Add, 20, false)
         };
-        let first = story.request(4, Request::Put(first), 5_000);
+        let first = cluster.request(4, Request::Put(first), 5_000);
         assert!(matches!(first, Some(Response::Written(_))), "{first:?}");
-        apply(&mut story, UpdateKind::Add, 20, true);
-        let seen = read(&mut story, 3);
-        remove(&mut story, seen);
-        story.world.network.restore_links();
-        story.wait(20_000);
-        assert_eq!(read(&mut story, 5).siblings, []);
+        apply(&mut cluster, UpdateKind::Add, 20, true);
+        let seen = read(&mut cluster, 3);
+        remove(&mut cluster, seen);
+        cluster.world.network.restore_links();
+        cluster.wait(20_000);
+        assert_eq!(read(&mut cluster, 5).siblings, []);
     }
 }
 
 #[test]
 fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() {
-    let mut story = with_bucket(Mode::Siblings, false);
-    apply(&mut story, UpdateKind::Set, 1, false);
-    let seen = read(&mut story, 5);
+    let mut cluster = with_bucket(Mode::Siblings, false);
+    apply(&mut cluster, UpdateKind::Set, 1, false);
+    let seen = read(&mut cluster, 5);
     let renewal = WriteRequest {
         ttl_ms: Some(600_000),
         ..write_request(UpdateKind::Renew, 2, false)
     };
-    story.request(1, Request::Put(renewal), 5_000);
-    let renewed = read(&mut story, 5).siblings;
+    cluster.request(1, Request::Put(renewal), 5_000);
+    let renewed = read(&mut cluster, 5).siblings;
     assert_eq!(renewed[0].dot, seen.siblings[0].dot);
     assert_ne!(listing_digest(&renewed), listing_digest(&seen.siblings));
-    remove(&mut story, seen);
-    assert_eq!(read(&mut story, 5).siblings, []);
+    remove(&mut cluster, seen);
+    assert_eq!(read(&mut cluster, 5).siblings, []);
 }
 
 /// One side removes the first attempt of an add. On the other, its retry meets another add.
 #[test]
 fn an_add_that_no_removal_has_seen_stays() {
-    let mut story = with_bucket(Mode::Siblings, true);
-    story.world.isolate(4);
-    story.wait(10_000);
+    let mut cluster = with_bucket(Mode::Siblings, true);
+    cluster.world.isolate(4);
+    cluster.wait(10_000);
     let alone = |op| WriteRequest {
         w: Some(1),
         ..write_request(UpdateKind::Add, op, false)
     };
-    let Some(Response::Written(first)) = story.request(4, Request::Put(alone(1)), 5_000) else {
+    let Some(Response::Written(first)) = cluster.request(4, Request::Put(alone(1)), 5_000) else {
         panic!("the add succeeds")
     };
     let removal = WriteRequest {
@@ -177,29 +177,29 @@ fn an_add_that_no_removal_has_seen_stays() {
         ..alone(2)
     };
     assert!(matches!(
-        story.request(4, Request::Delete(removal), 5_000),
+        cluster.request(4, Request::Delete(removal), 5_000),
         Some(Response::Written(_))
     ));
-    apply(&mut story, UpdateKind::Add, 3, false);
-    let retried = apply(&mut story, UpdateKind::Add, 1, true);
+    apply(&mut cluster, UpdateKind::Add, 3, false);
+    let retried = apply(&mut cluster, UpdateKind::Add, 1, true);
     assert_eq!(
-        apply(&mut story, UpdateKind::Add, 1, true),
+        apply(&mut cluster, UpdateKind::Add, 1, true),
         retried,
         "a known retry changes nothing"
     );
-    story.world.network.restore_links();
-    story.wait(20_000);
-    assert_eq!(read(&mut story, 5).siblings.len(), 1);
+    cluster.world.network.restore_links();
+    cluster.wait(20_000);
+    assert_eq!(read(&mut cluster, 5).siblings.len(), 1);
 }
 
 #[test]
 fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() {
-    let mut story = with_bucket(Mode::Strong, false);
+    let mut cluster = with_bucket(Mode::Strong, false);
     let patch = |op, resent, text: &'static str| WriteRequest {
         value: Some(text.into()),
         ..write_request(UpdateKind::Patch, op, resent)
     };
-    let mut send = |node, request| match story.request(node, Request::Put(request), 5_000) {
+    let mut send = |node, request| match cluster.request(node, Request::Put(request), 5_000) {
         Some(Response::Written(written)) => Ok(written.version),
         Some(Response::Error(error)) => Err(error.code),
         other => panic!("{other:?}"),
@@ -228,7 +228,7 @@ fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() 
         timeout_ms: 5_000,
         ..GetRequest::default()
     };
-    let Some(Response::Got(got)) = story.request(1, Request::Get(get), 5_000) else {
+    let Some(Response::Got(got)) = cluster.request(1, Request::Get(get), 5_000) else {
         panic!("the key is read")
     };
     let stored = &got.siblings[0];
@@ -240,35 +240,35 @@ fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() 
 #[test]
 fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
     for mode in [Mode::Siblings, Mode::Strong] {
-        let mut story = with_bucket(mode, false);
-        let put = |story: &mut Story, node, update, op, ttl_ms| {
+        let mut cluster = with_bucket(mode, false);
+        let put = |cluster: &mut TestCluster, node, update, op, ttl_ms| {
             let request = WriteRequest {
                 ttl_ms: Some(ttl_ms),
                 ..write_request(update, op, false)
             };
-            match story.request(node, Request::Put(request), 5_000) {
+            match cluster.request(node, Request::Put(request), 5_000) {
                 Some(Response::Written(written)) => Ok(written),
                 Some(Response::Error(error)) => Err(error.code),
                 other => panic!("{other:?}"),
             }
         };
-        put(&mut story, 0, UpdateKind::Set, 1, 2_000).unwrap();
-        put(&mut story, 1, UpdateKind::Renew, 2, 8_000).unwrap();
-        story.wait(5_000);
-        put(&mut story, 2, UpdateKind::Renew, 3, 1_000).unwrap();
-        story.wait(2_000);
-        let expired = put(&mut story, 0, UpdateKind::Renew, 4, 1_000);
+        put(&mut cluster, 0, UpdateKind::Set, 1, 2_000).unwrap();
+        put(&mut cluster, 1, UpdateKind::Renew, 2, 8_000).unwrap();
+        cluster.wait(5_000);
+        put(&mut cluster, 2, UpdateKind::Renew, 3, 1_000).unwrap();
+        cluster.wait(2_000);
+        let expired = put(&mut cluster, 0, UpdateKind::Renew, 4, 1_000);
         assert_eq!(expired.unwrap_err(), ErrorCode::NotFound);
 
-        let written = put(&mut story, 0, UpdateKind::Set, 5, 600_000).unwrap();
-        story.wait(100);
-        story.world.isolate(4);
+        let written = put(&mut cluster, 0, UpdateKind::Set, 5, 600_000).unwrap();
+        cluster.wait(100);
+        cluster.world.isolate(4);
         let delete = WriteRequest {
             value: None,
             context: Some(written.context),
             ..write_request(UpdateKind::Set, 6, false)
         };
-        let deleted = story.request(0, Request::Delete(delete), 5_000);
+        let deleted = cluster.request(0, Request::Delete(delete), 5_000);
         assert!(matches!(deleted, Some(Response::Written(_))), "{deleted:?}");
         let alone = WriteRequest {
             w: (mode == Mode::Siblings).then_some(1),
@@ -276,11 +276,11 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
             ttl_ms: Some(0),
             ..write_request(UpdateKind::Renew, 8, false)
         };
-        let alone = story.request(4, Request::Put(alone), 5_000);
+        let alone = cluster.request(4, Request::Put(alone), 5_000);
         assert!(matches!(alone, Some(Response::Error(_))), "{alone:?}");
-        story.world.network.restore_links();
-        story.wait(3_000);
-        let late = put(&mut story, 4, UpdateKind::Renew, 7, 1_000);
+        cluster.world.network.restore_links();
+        cluster.wait(3_000);
+        let late = put(&mut cluster, 4, UpdateKind::Renew, 7, 1_000);
         assert_eq!(late.unwrap_err(), ErrorCode::NotFound);
     }
 }
@@ -307,34 +307,34 @@ fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_write_brings_its_entries_although_an_earlier_one_has_them() {
     for step in 1..20 {
-        let mut story = with_bucket(Mode::Siblings, false);
+        let mut cluster = with_bucket(Mode::Siblings, false);
         let index = IndexInfo {
             name: "terms".to_owned(),
             pointer: "/term".to_owned(),
             ..IndexInfo::default()
         };
-        story.request(
+        cluster.request(
             0,
             BucketChange::CreateIndex(index).for_bucket("merged").with_timeout(5_000),
             5_000,
         );
-        story.wait(5_000);
-        story.world.processes[1].disk.set_slow(true);
-        story.world.processes[1].disk.set_full(true);
+        cluster.wait(5_000);
+        cluster.world.processes[1].disk.set_slow(true);
+        cluster.world.processes[1].disk.set_full(true);
         for op in [1, 2] {
-            story.request(0, Request::Put(write_request(UpdateKind::Set, op, false)), 5_000);
+            cluster.request(0, Request::Put(write_request(UpdateKind::Set, op, false)), 5_000);
         }
-        story.wait(step * step);
-        story.world.processes[1].disk.set_full(false);
-        while story.world.processes[1]
+        cluster.wait(step * step);
+        cluster.world.processes[1].disk.set_full(false);
+        while cluster.world.processes[1]
             .disk
             .keys(Table::Objects)
             .is_empty()
         {
-            story.world.step();
+            cluster.world.step();
         }
         assert_eq!(
-            story.world.processes[1].disk.keys(Table::Index).len(),
+            cluster.world.processes[1].disk.keys(Table::Index).len(),
             1,
             "step {step}"
         );

@@ -4,8 +4,8 @@ use quorate_core::storage::{Table, ring::META_VERSION_KEY};
 use quorate_ring::ClusterVersion;
 use quorate_sim::{
     Options,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
 };
@@ -14,40 +14,40 @@ use quorate_wire::{
 };
 
 /// Returns five nodes that run the new release, at the old cluster version.
-fn unfinalized_cluster(seed: u64) -> Story {
-    let mut story = Story::with(Options {
+fn unfinalized_cluster(seed: u64) -> TestCluster {
+    let mut cluster = TestCluster::with_options(Options {
         upgrades: true,
         ..Options::fault_free(seed)
     });
-    story.world.upgrade.old_nodes.clear();
-    story
+    cluster.world.upgrade.old_nodes.clear();
+    cluster
 }
 
-fn start_finalize(story: &mut Story, node: usize) -> u64 {
-    story.start_admin(node, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000)
+fn start_finalize(cluster: &mut TestCluster, node: usize) -> u64 {
+    cluster.start_admin(node, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000)
 }
 
-fn finalize_result(story: &mut Story, serial: u64) -> Result<(), ErrorBody> {
-    if let Response::Error(error) = story.await_admin(serial).expect("the node responds") {
+fn finalize_result(cluster: &mut TestCluster, serial: u64) -> Result<(), ErrorBody> {
+    if let Response::Error(error) = cluster.await_admin(serial).expect("the node responds") {
         return Err(error);
     }
     Ok(())
 }
 
-fn finalize(story: &mut Story, node: usize) -> Result<(), ErrorBody> {
-    let serial = start_finalize(story, node);
-    finalize_result(story, serial)
+fn finalize(cluster: &mut TestCluster, node: usize) -> Result<(), ErrorBody> {
+    let serial = start_finalize(cluster, node);
+    finalize_result(cluster, serial)
 }
 
-fn upgrade_state(story: &mut Story) -> UpgradeState {
-    let Some(Response::Status(status)) = story.request(1, Request::Status, 3_000) else {
+fn upgrade_state(cluster: &mut TestCluster) -> UpgradeState {
+    let Some(Response::Status(status)) = cluster.request(1, Request::Status, 3_000) else {
         panic!("no status");
     };
     status.upgrade()
 }
 
-fn finalized_disk_count(story: &Story) -> usize {
-    let disks = story.world.processes.iter().map(|process| &process.disk);
+fn finalized_disk_count(cluster: &TestCluster) -> usize {
+    let disks = cluster.world.processes.iter().map(|process| &process.disk);
     disks
         .filter_map(|disk| disk.synced(Table::Meta, META_VERSION_KEY))
         .count()
@@ -55,69 +55,69 @@ fn finalized_disk_count(story: &Story) -> usize {
 
 #[test]
 fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
-    let mut story = unfinalized_cluster(7500);
-    story.put(0, 0, None);
-    story.world.upgrade.old_nodes.insert(3);
-    let error = finalize(&mut story, 0).unwrap_err();
+    let mut cluster = unfinalized_cluster(7500);
+    cluster.put(0, 0, None);
+    cluster.world.upgrade.old_nodes.insert(3);
+    let error = finalize(&mut cluster, 0).unwrap_err();
     assert!(
         error.code == ErrorCode::Conflict && error.message.contains("n4 runs"),
         "{error}"
     );
-    assert_eq!(upgrade_state(&mut story), UpgradeState::Blocked);
-    story.world.upgrade.old_nodes.clear();
-    story.world.crash(4, None);
-    let error = finalize(&mut story, 0).unwrap_err();
+    assert_eq!(upgrade_state(&mut cluster), UpgradeState::Blocked);
+    cluster.world.upgrade.old_nodes.clear();
+    cluster.world.crash(4, None);
+    let error = finalize(&mut cluster, 0).unwrap_err();
     assert!(
         error.code == ErrorCode::Unavailable && error.message.contains("from n5;"),
         "{error}"
     );
-    assert_eq!(finalized_disk_count(&story), 0);
-    story.world.start(4);
-    story.wait(3_000);
-    assert_eq!(upgrade_state(&mut story), UpgradeState::Ready);
-    finalize(&mut story, 0).unwrap();
+    assert_eq!(finalized_disk_count(&cluster), 0);
+    cluster.world.start(4);
+    cluster.wait(3_000);
+    assert_eq!(upgrade_state(&mut cluster), UpgradeState::Ready);
+    finalize(&mut cluster, 0).unwrap();
     assert_eq!(
-        (finalized_disk_count(&story), upgrade_state(&mut story)),
+        (finalized_disk_count(&cluster), upgrade_state(&mut cluster)),
         (5, UpgradeState::Finalized)
     );
-    finalize(&mut story, 2).unwrap();
+    finalize(&mut cluster, 2).unwrap();
 }
 
 #[test]
 fn an_interrupted_finalization_is_completed_through_another_node() {
-    let mut story = unfinalized_cluster(7501);
-    story.world.processes[4].disk.set_full(true);
-    let error = finalize(&mut story, 0).unwrap_err();
+    let mut cluster = unfinalized_cluster(7501);
+    cluster.world.processes[4].disk.set_full(true);
+    let error = finalize(&mut cluster, 0).unwrap_err();
     assert!(
         error.code == ErrorCode::UnknownOutcome && error.message.contains("by n5."),
         "{error}"
     );
-    story.world.processes[4].disk.set_full(false);
+    cluster.world.processes[4].disk.set_full(false);
     for node in 0..5 {
-        story.world.crash(node, None);
-        story.world.start(node);
+        cluster.world.crash(node, None);
+        cluster.world.start(node);
     }
-    story.wait(3_000);
-    assert_eq!(upgrade_state(&mut story), UpgradeState::Interrupted);
-    assert_eq!(story.config().version, ClusterVersion::OLDEST);
-    finalize(&mut story, 2).unwrap();
-    assert_eq!(story.config().version, ClusterVersion::NEWEST);
+    cluster.wait(3_000);
+    assert_eq!(upgrade_state(&mut cluster), UpgradeState::Interrupted);
+    assert_eq!(cluster.config().version, ClusterVersion::OLDEST);
+    finalize(&mut cluster, 2).unwrap();
+    assert_eq!(cluster.config().version, ClusterVersion::NEWEST);
 }
 
 #[test]
 fn finalizing_does_not_wait_for_a_dead_node_whose_return_is_staged() {
-    let mut story = unfinalized_cluster(7502);
-    story.world.crash(4, None);
-    story.wait(10_000);
-    let digest = story.stage(0, &[(NodeChange::Remove, 4)]);
-    story.ring_request(0, commit(&digest)).unwrap();
-    story.wait_until_settled();
-    story.stage(0, &[(NodeChange::Join, 4)]);
+    let mut cluster = unfinalized_cluster(7502);
+    cluster.world.crash(4, None);
+    cluster.wait(10_000);
+    let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
+    cluster.ring_request(0, commit(&digest)).unwrap();
+    cluster.wait_until_settled();
+    cluster.stage(0, &[(NodeChange::Join, 4)]);
     // A restart forgets that the node was down.
     for node in 0..4 {
-        story.world.crash(node, None);
-        story.world.start(node);
+        cluster.world.crash(node, None);
+        cluster.world.start(node);
     }
-    story.wait(10_000);
-    finalize(&mut story, 0).unwrap();
+    cluster.wait(10_000);
+    finalize(&mut cluster, 0).unwrap();
 }

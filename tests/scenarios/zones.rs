@@ -2,21 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use quorate_sim::{Options, clients::workload::CallOutcome, story::Story};
+use quorate_sim::{Options, clients::workload::CallOutcome, test_cluster::TestCluster};
 use quorate_wire::{Condition, Response};
 
 const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
 
 /// Returns six nodes in three zones, and the owners of the key.
-fn three_zone_cluster(seed: u64) -> (Story, [usize; 3]) {
+fn three_zone_cluster(seed: u64) -> (TestCluster, [usize; 3]) {
     let mut options = Options::fault_free(seed);
     options.sloppy = true;
     options.nodes = 6;
     options.sites.zones = 3;
-    let story = Story::with(options);
-    let owners = [0, 1, 2].map(|position| story.owner(KEY, position));
-    (story, owners)
+    let cluster = TestCluster::with_options(options);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    (cluster, owners)
 }
 
 /// Returns the other node in the same zone.
@@ -25,11 +25,11 @@ const fn zone_peer(node: usize) -> usize {
 }
 
 /// Writes the key, and returns the number of zones that have acknowledged the write.
-fn put_and_count_zones(story: &mut Story, coordinator: usize) -> usize {
-    let op = story.prepare_write(KEY, false, None, Condition::None);
-    let serial = story.start_write(coordinator, op);
-    story.await_result(serial);
-    let received = &story.world.outcomes.as_ref().expect("responses are recorded")[&serial];
+fn put_and_count_zones(cluster: &mut TestCluster, coordinator: usize) -> usize {
+    let op = cluster.prepare_write(KEY, false, None, Condition::None);
+    let serial = cluster.start_write(coordinator, op);
+    cluster.await_result(serial);
+    let received = &cluster.world.outcomes.as_ref().expect("responses are recorded")[&serial];
     let CallOutcome::Response(response, _) = received else {
         panic!("the write got no response");
     };
@@ -48,62 +48,62 @@ fn put_and_count_zones(story: &mut Story, coordinator: usize) -> usize {
 #[test]
 fn the_hint_for_an_owner_stays_in_the_zone_of_that_owner() {
     for position in 0..3 {
-        let (mut story, owners) = three_zone_cluster(1);
+        let (mut cluster, owners) = three_zone_cluster(1);
         let down = owners[position];
-        story.world.crash(down, None);
-        story.wait(5_000);
-        assert_eq!(put_and_count_zones(&mut story, owners[(position + 1) % 3]), 2);
-        story.wait(500);
-        assert_eq!(story.world.hints_of(zone_peer(down), KEY).count(), 1);
+        cluster.world.crash(down, None);
+        cluster.wait(5_000);
+        assert_eq!(put_and_count_zones(&mut cluster, owners[(position + 1) % 3]), 2);
+        cluster.wait(500);
+        assert_eq!(cluster.world.hints_of(zone_peer(down), KEY).count(), 1);
     }
 }
 
 #[test]
 fn owners_that_have_just_crashed_are_replaced_in_other_zones_than_the_coordinators() {
-    let (mut story, [a, b, c]) = three_zone_cluster(2);
-    story.world.crash(b, None);
-    story.world.crash(c, None);
-    assert_eq!(put_and_count_zones(&mut story, a), 2);
-    assert_eq!(story.world.hints_of(zone_peer(a), KEY).count(), 0);
-    story.end();
+    let (mut cluster, [a, b, c]) = three_zone_cluster(2);
+    cluster.world.crash(b, None);
+    cluster.world.crash(c, None);
+    assert_eq!(put_and_count_zones(&mut cluster, a), 2);
+    assert_eq!(cluster.world.hints_of(zone_peer(a), KEY).count(), 0);
+    cluster.finish();
 }
 
 #[test]
 fn while_a_zone_is_down_a_write_waits_for_the_second_zone_but_not_for_ever() {
-    let (mut story, [a, b, c]) = three_zone_cluster(3);
-    story.world.crash(c, None);
-    story.world.crash(zone_peer(c), None);
-    story.wait(5_000);
+    let (mut cluster, [a, b, c]) = three_zone_cluster(3);
+    cluster.world.crash(c, None);
+    cluster.world.crash(zone_peer(c), None);
+    cluster.wait(5_000);
     for (near, far) in [(a, b), (b, a)] {
-        let until = story.world.now + 100 * MS;
+        let until = cluster.world.now + 100 * MS;
         for node in [far, zone_peer(far)] {
-            story.world.network.stall(near, node, until);
+            cluster.world.network.stall(near, node, until);
         }
-        assert_eq!(put_and_count_zones(&mut story, near), 2);
-        story.wait(500);
+        assert_eq!(put_and_count_zones(&mut cluster, near), 2);
+        cluster.wait(500);
     }
-    story.world.isolate(b);
-    story.world.isolate(zone_peer(b));
+    cluster.world.isolate(b);
+    cluster.world.isolate(zone_peer(b));
     assert_eq!(
-        put_and_count_zones(&mut story, a),
+        put_and_count_zones(&mut cluster, a),
         1,
         "before the partition is detected"
     );
-    story.wait(5_000);
-    assert_eq!(put_and_count_zones(&mut story, a), 1, "and afterwards");
-    story.end();
+    cluster.wait(5_000);
+    assert_eq!(put_and_count_zones(&mut cluster, a), 1, "and afterwards");
+    cluster.finish();
 }
 
 #[test]
 fn reads_find_the_hints_while_all_owners_are_down() {
-    let (mut story, owners) = three_zone_cluster(4);
+    let (mut cluster, owners) = three_zone_cluster(4);
     for owner in owners {
-        story.world.crash(owner, None);
+        cluster.world.crash(owner, None);
     }
-    story.wait(5_000);
-    assert_eq!(put_and_count_zones(&mut story, zone_peer(owners[0])), 2);
+    cluster.wait(5_000);
+    assert_eq!(put_and_count_zones(&mut cluster, zone_peer(owners[0])), 2);
     for owner in owners {
-        assert_eq!(story.get(zone_peer(owner), KEY, 2).ops().len(), 1);
+        assert_eq!(cluster.get(zone_peer(owner), KEY, 2).ops().len(), 1);
     }
-    story.end();
+    cluster.finish();
 }

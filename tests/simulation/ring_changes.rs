@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use quorate_sim::{
     Options, run,
-    story::{
-        Story,
+    test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     },
     world::World,
@@ -55,7 +55,7 @@ const MS: u64 = 1_000_000;
 
 /// Returns a newly started cluster of a hundred members and one spare node. `loss` is the number of
 /// lost messages per million.
-fn hundred_node_cluster(loss: u32) -> Story {
+fn hundred_node_cluster(loss: u32) -> TestCluster {
     let mut options = Options::fault_free(100);
     options.nodes = NODES;
     options.spare = 1;
@@ -63,25 +63,25 @@ fn hundred_node_cluster(loss: u32) -> Story {
     options.net.loss = loss;
     let mut world = World::new(options, false);
     world.outcomes = Some(BTreeMap::new());
-    Story { world }
+    TestCluster { world }
 }
 
 /// Commits a plan through the first node. Returns the milliseconds until all nodes have the stable
 /// ring, and until the first node reports that.
-fn time_until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
-    let before = story.world.now;
-    let epoch = story.config().epoch;
+fn time_until_stable(cluster: &mut TestCluster, digest: &str) -> (u64, u64) {
+    let before = cluster.world.now;
+    let epoch = cluster.config().epoch;
     // The client may time out, while the nodes continue to agree on the change.
-    if let Err(Some(error)) = story.ring_request(0, commit(digest)) {
+    if let Err(Some(error)) = cluster.ring_request(0, commit(digest)) {
         eprintln!("{error:?}");
     }
-    story.wait_until_settled();
-    assert!(epoch < story.config().epoch);
-    let stable = story.world.now - before;
-    while !story.reports_change_done(0) {
-        story.wait(10);
+    cluster.wait_until_settled();
+    assert!(epoch < cluster.config().epoch);
+    let stable = cluster.world.now - before;
+    while !cluster.reports_change_done(0) {
+        cluster.wait(10);
     }
-    (stable / MS, (story.world.now - before) / MS)
+    (stable / MS, (cluster.world.now - before) / MS)
 }
 
 /// Measures how long a ring of a hundred nodes takes from the commit until it is stable on every
@@ -92,15 +92,15 @@ fn time_until_stable(story: &mut Story, digest: &str) -> (u64, u64) {
 fn a_ring_of_a_hundred_nodes_becomes_stable() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {
-        let mut story = hundred_node_cluster(percent * 10_000);
+        let mut cluster = hundred_node_cluster(percent * 10_000);
         // Wait for epoch 2: the first ring change of a new cluster records the ids of the members' data
         // directories.
-        while story.config().epoch.get() < 2 || !story.is_settled() {
-            story.wait(10);
+        while cluster.config().epoch.get() < 2 || !cluster.is_settled() {
+            cluster.wait(10);
         }
         eprintln!(
             "{percent} % lost: founded together, {} ms from the start of all",
-            story.world.now / MS
+            cluster.world.now / MS
         );
         let some: Vec<_> = (0..10).map(|node| (NodeChange::Weight, 10 * node)).collect();
         for (what, changes) in [
@@ -109,8 +109,8 @@ fn a_ring_of_a_hundred_nodes_becomes_stable() {
             ("a join", &[(NodeChange::Join, NODES)]),
             ("a leave", &[(NodeChange::Leave, 50)]),
         ] {
-            let digest = story.stage(0, changes);
-            let (stable, reported) = time_until_stable(&mut story, &digest);
+            let digest = cluster.stage(0, changes);
+            let (stable, reported) = time_until_stable(&mut cluster, &digest);
             eprintln!("{percent} % lost: {what}, stable after {stable} ms, told after {reported} ms");
         }
     }

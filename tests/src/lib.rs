@@ -19,7 +19,7 @@ pub mod oracle;
 pub mod process;
 pub mod run;
 pub mod model_check;
-pub mod story;
+pub mod test_cluster;
 pub mod world;
 
 pub use options::Options;

@@ -26,7 +26,7 @@ use quorate_sim::{
         soak::{SoakOptions, Summary, hashes, soak},
     },
     model_check,
-    story::{Story, scale::IdleCost},
+    test_cluster::{TestCluster, scale::IdleCost},
 };
 
 #[global_allocator]
@@ -234,19 +234,19 @@ fn main() -> ExitCode {
 
 fn scale(nodes: usize) -> ExitCode {
     let spare = nodes / 10;
-    let mut story = Story::with(Options::large(1, nodes, spare));
+    let mut cluster = TestCluster::with_options(Options::large(1, nodes, spare));
     print_line(&format!("{nodes} nodes are ready"));
     if spare > 0 {
-        let seconds = story.replace_members() / 1_000;
+        let seconds = cluster.replace_members() / 1_000;
         print_line(&format!(
             "{spare} dead nodes were replaced in {seconds} simulated s"
         ));
     }
-    let IdleCost { messages, peers } = story.idle_cost();
+    let IdleCost { messages, peers } = cluster.idle_cost();
     print_line(&format!(
         "an idle node sends {messages:.1} messages a second, to {peers:.1} peers"
     ));
-    story.end();
+    cluster.finish();
     print_line("no promise is broken");
     ExitCode::SUCCESS
 }

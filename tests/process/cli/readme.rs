@@ -57,7 +57,7 @@ pub(super) fn matches_pattern(text: &str, shown: &str) -> bool {
 }
 
 /// Returns the commands of a section, with their expected output.
-fn story(document: &'static str, title: &str) -> Vec<ConsoleStep<'static>> {
+fn section_steps(document: &'static str, title: &str) -> Vec<ConsoleStep<'static>> {
     let section = document.split(&format!("\n## {title}\n")).nth(1).unwrap();
     let section = section.split("\n## ").next().unwrap();
     let blocks = section.split("```console\n").skip(1);
@@ -77,12 +77,12 @@ fn word_after<'a>(printed: &'a str, before: &str) -> Option<&'a str> {
 pub(super) fn run_steps(
     dir: &Path,
     profile: Option<&str>,
-    story: &[ConsoleStep<'_>],
+    steps: &[ConsoleStep<'_>],
     map_ports: impl Fn(&str) -> String,
 ) {
     let mut digest = String::new();
     let mut profile = profile.map(str::to_owned);
-    for (command, shown) in story {
+    for (command, shown) in steps {
         if let Some(path) = command.strip_prefix("export QUORATE_PROFILE=") {
             profile = Some(path.to_owned());
             continue;
@@ -110,33 +110,33 @@ pub(super) fn run_steps(
 }
 
 /// Runs commands that name the nodes of `quorate dev` by their usual ports.
-fn run_on_dev(dev: &DevCluster, story: &[ConsoleStep<'_>]) {
+fn run_on_dev(dev: &DevCluster, steps: &[ConsoleStep<'_>]) {
     let map_ports = |command: &str| {
         (1..=3).fold(command.to_owned(), |command, number| {
             let shown = format!("127.0.0.1:{}", 7_399 + number);
             command.replace(&shown, &dev.address(number))
         })
     };
-    run_steps(dev.dir.path(), None, story, map_ports);
+    run_steps(dev.dir.path(), None, steps, map_ports);
 }
 
 #[test]
 fn the_story_in_the_readme_is_true() {
     let dev = DevCluster::start();
-    run_on_dev(&dev, &story(README, "Five minutes"));
-    run_on_dev(&dev, &story(CHANGE_RING_DOC, "Change the ring"));
+    run_on_dev(&dev, &section_steps(README, "Five minutes"));
+    run_on_dev(&dev, &section_steps(CHANGE_RING_DOC, "Change the ring"));
 }
 
 #[test]
 fn the_story_of_waiting_feeds_and_locks_is_true() {
-    run_on_dev(&DevCluster::start(), &story(FEEDS_DOC, "Try it"));
+    run_on_dev(&DevCluster::start(), &section_steps(FEEDS_DOC, "Try it"));
 }
 
 #[test]
 fn the_story_of_two_applications_is_true() {
     run_on_dev(
         &DevCluster::start(),
-        &story(ACCESS_DOC, "Two applications on one cluster"),
+        &section_steps(ACCESS_DOC, "Two applications on one cluster"),
     );
 }
 
@@ -147,15 +147,15 @@ fn the_story_of_two_sites_is_true() {
     let output = up.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     dev.wait_until_settled();
-    run_on_dev(&dev, &story(SITES_DOC, "Try it"));
+    run_on_dev(&dev, &section_steps(SITES_DOC, "Try it"));
 }
 
 #[test]
 fn the_recipes_for_modelling_data_work() {
     let dev = DevCluster::start();
-    run_on_dev(&dev, &story(MODEL_DATA_DOC, "A queue"));
-    run_on_dev(&dev, &story(DATA_TYPES_DOC, "Documents"));
-    run_on_dev(&dev, &story(MODEL_DATA_DOC, "Five recipes"));
+    run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "A queue"));
+    run_on_dev(&dev, &section_steps(DATA_TYPES_DOC, "Documents"));
+    run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "Five recipes"));
 }
 
 /// Stops the processes that a failed test has left running, when it is dropped.
@@ -185,7 +185,7 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
             )
         })
     };
-    let set_up = story(DEPLOY_DOC, "Rehearse on one machine");
+    let set_up = section_steps(DEPLOY_DOC, "Rehearse on one machine");
     run_steps(dir.path(), None, &set_up, map_ports);
 }
 

@@ -115,7 +115,7 @@ impl<'a> TutorialRunner<'a> {
         let (_, args) = command.split_once(" -- ").unwrap();
         let args = args.replace("--duration 2m", "--duration 5s");
         let verdict = line("verified: ");
-        let story = self.next_section(title);
+        let commands = self.next_section(title);
         thread::scope(|scope| {
             // The load stops when the sender is dropped, which a panic also does.
             let (_running, stop) = mpsc::channel::<()>();
@@ -131,7 +131,7 @@ impl<'a> TutorialRunner<'a> {
                 let keys = dev.output(&["keys", "bench"]).stdout;
                 String::from_utf8_lossy(&keys).lines().count() >= 500
             });
-            run_steps(dev.dir.path(), None, &story, |command| self.expand_command(command));
+            run_steps(dev.dir.path(), None, &commands, |command| self.expand_command(command));
         });
     }
 }

@@ -714,28 +714,28 @@ fn has_session(request: &Request) -> bool {
 mod tests {
     use quorate_wire::{Condition, ErrorBody, ErrorCode};
 
-    use crate::{options::Options, story::Story};
+    use crate::{options::Options, test_cluster::TestCluster};
 
     #[test]
     fn a_refusal_for_siblings_is_judged_by_the_siblings_when_it_was_sent() {
         let mut options = Options::fault_free(1);
         options.limits.siblings_bytes_max = 400;
-        let mut story = Story::with(options);
-        let owners = &story.world.layout.owners[0];
+        let mut cluster = TestCluster::with_options(options);
+        let owners = &cluster.world.layout.owners[0];
         let forwarder = (0..5).find(|node| !owners.contains(node));
         let forwarder = forwarder.expect("three of five nodes are owners");
         let rejected = (0..=super::SIBLINGS_MAX).find_map(|_| {
-            let op = story.prepare_write(0, false, None, Condition::None);
-            let serial = story.start_write(forwarder, op);
-            let code = story.await_result(serial).code();
+            let op = cluster.prepare_write(0, false, None, Condition::None);
+            let serial = cluster.start_write(forwarder, op);
+            let code = cluster.await_result(serial).code();
             (code == Some(ErrorCode::TooManySiblings)).then_some((op, serial))
         });
         let (op, serial) = rejected.expect("blind writes reach a limit");
-        let seen = story.get(forwarder, 0, 3).context();
-        assert_eq!(story.put(forwarder, 0, Some(seen)).1.code(), None);
-        story.wait(1_000);
+        let seen = cluster.get(forwarder, 0, 3).context();
+        assert_eq!(cluster.put(forwarder, 0, Some(seen)).1.code(), None);
+        cluster.wait(1_000);
 
-        let world = &mut story.world;
+        let world = &mut cluster.world;
         assert!(!world.has_many_siblings(0));
         let unknown =
             |text: &str| ErrorBody::new(ErrorCode::UnknownOutcome, format!("one reported: {text}"));
@@ -750,12 +750,12 @@ mod tests {
 
     #[test]
     fn a_replica_counts_only_for_reads_that_begin_after_its_registration() {
-        let mut story = Story::begin(1);
-        let [restarted, other] = [0, 1].map(|position| story.owner(0, position));
-        story.world.crash(restarted, None);
-        story.world.start(restarted);
-        story.wait(5_000);
-        let world = &mut story.world;
+        let mut cluster = TestCluster::new(1);
+        let [restarted, other] = [0, 1].map(|position| cluster.owner(0, position));
+        cluster.world.crash(restarted, None);
+        cluster.world.start(restarted);
+        cluster.wait(5_000);
+        let world = &mut cluster.world;
         let read = world.read_oracle.begin_read(0, 2, world.now);
         let registered = world.health.nodes[restarted]
             .unregistered_at

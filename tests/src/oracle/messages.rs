@@ -686,31 +686,31 @@ mod tests {
     };
 
     use super::*;
-    use crate::story::{
-        Story,
+    use crate::test_cluster::{
+        TestCluster,
         admin::{NodeChange, commit},
     };
 
     /// Returns the promise that an owner breaks if it confirms a digest that arrived before `meanwhile`.
-    fn confirm_digest_after(meanwhile: fn(&mut Story, usize)) -> Option<&'static str> {
-        let mut story = Story::begin(1);
-        let owner = story.owner(0, 0);
-        let holder = story.world.processes[story.owner(0, 1)].id;
+    fn confirm_digest_after(meanwhile: fn(&mut TestCluster, usize)) -> Option<&'static str> {
+        let mut cluster = TestCluster::new(1);
+        let owner = cluster.owner(0, 0);
+        let holder = cluster.world.processes[cluster.owner(0, 1)].id;
         let id = RpcId(u64::MAX);
         let kind = RangeKind::Digest {
             expected: 0,
             only_bucket: None,
         };
         let keys = StoreRange {
-            start: story.world.layout.record_keys[0].store_key(),
+            start: cluster.world.layout.record_keys[0].store_key(),
             ..StoreRange::default()
         };
         let request = Box::new(ReadRange::new(kind, keys, 1));
-        let epoch = story.config().epoch;
-        story
+        let epoch = cluster.config().epoch;
+        cluster
             .world
             .record_received(owner, holder, &Message::ReadRange { id, epoch, request });
-        meanwhile(&mut story, owner);
+        meanwhile(&mut cluster, owner);
         let page = Box::new(Ok(RangePage {
             extra: Some(PageExtra::Digest {
                 hashes: vec![0],
@@ -718,23 +718,23 @@ mod tests {
             }),
             ..RangePage::default()
         }));
-        let machine = story.world.processes[owner].machine.take().unwrap();
-        story
+        let machine = cluster.world.processes[owner].machine.take().unwrap();
+        cluster
             .world
             .check_sent_message(owner, &machine, holder, &Message::RangePage { id, page });
-        story.world.violation.as_ref().map(|violation| violation.guarantee)
+        cluster.world.violation.as_ref().map(|violation| violation.guarantee)
     }
 
     #[test]
     fn the_reply_to_a_digest_is_checked_as_a_receipt() {
-        assert_eq!(confirm_digest_after(|story, _| story.wait(100)), None);
-        let after_leaving = confirm_digest_after(|story, owner| {
-            let digest = story.stage(owner, &[(NodeChange::Leave, owner)]);
-            story.ring_request(owner, commit(&digest)).unwrap();
-            story.wait_until_settled();
+        assert_eq!(confirm_digest_after(|cluster, _| cluster.wait(100)), None);
+        let after_leaving = confirm_digest_after(|cluster, owner| {
+            let digest = cluster.stage(owner, &[(NodeChange::Leave, owner)]);
+            cluster.ring_request(owner, commit(&digest)).unwrap();
+            cluster.wait_until_settled();
         });
         assert_eq!(after_leaving, Some(replica_acks::GUARANTEE));
-        let unregistered = confirm_digest_after(|story, owner| story.world.record_process_start(owner));
+        let unregistered = confirm_digest_after(|cluster, owner| cluster.world.record_process_start(owner));
         assert_eq!(unregistered, Some(replica_acks::GUARANTEE));
     }
 }

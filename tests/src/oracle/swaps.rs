@@ -274,12 +274,12 @@ mod tests {
     use quorate_wire::{ErrorBody, WriteRequest};
 
     use super::*;
-    use crate::story::Story;
+    use crate::test_cluster::TestCluster;
 
     #[test]
     fn a_refusal_is_excused_only_while_most_clocks_are_wrong() {
-        let mut story = Story::begin(1);
-        let world = &mut story.world;
+        let mut cluster = TestCluster::new(1);
+        let world = &mut cluster.world;
         world.faults_on = false;
         let put = Request::Put(WriteRequest {
             bucket: BUCKET.to_owned(),

@@ -288,15 +288,15 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use crate::story::Story;
+    use crate::test_cluster::TestCluster;
 
     #[test]
     fn only_a_record_that_another_owner_has_becomes_unlistable() {
-        let mut story = Story::begin(71);
-        let [node, second, third] = [0, 1, 2].map(|position| story.owner(0, position));
-        story.put(node, 0, None);
-        story.wait(1_000);
-        let world = &mut story.world;
+        let mut cluster = TestCluster::new(71);
+        let [node, second, third] = [0, 1, 2].map(|position| cluster.owner(0, position));
+        cluster.put(node, 0, None);
+        cluster.wait(1_000);
+        let world = &mut cluster.world;
         let intact = world.record_bytes(node, 0).expect("it is there");
         for (other, copies) in [(second, 2), (third, 1)] {
             assert!(world.lose_record(other, 0));

@@ -14,7 +14,7 @@ use quorate_wire::{
 
 use crate::{
     clients::workload::{Call, CallOutcome},
-    story::Story,
+    test_cluster::TestCluster,
 };
 
 const MS: u64 = 1_000_000;
@@ -37,7 +37,7 @@ pub enum NodeChange {
 /// The result for the operator: an answer, an error, or none if there was no answer.
 pub type RingResult = Result<RingStatus, Option<ErrorBody>>;
 
-impl Story {
+impl TestCluster {
     /// Sends an operator's request to a node without waiting. Pass the returned number to
     /// [`await_ring`](Self::await_ring).
     pub fn start_ring(&mut self, node: usize, request: RingRequest) -> u64 {

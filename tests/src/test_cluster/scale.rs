@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_ring::{Partition, Placement};
 
 use super::{
-    MS, Story,
+    MS, TestCluster,
     admin::{NodeChange, commit},
 };
 use crate::options::Options;
@@ -40,7 +40,7 @@ impl Options {
     }
 }
 
-impl Story {
+impl TestCluster {
     /// Lets the cluster come to rest, and measures it for a minute.
     #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
     pub fn idle_cost(&mut self) -> IdleCost {

@@ -23,7 +23,7 @@ const MS: u64 = 1_000_000;
 
 /// A scripted simulation: a cluster without random faults, which a test drives step by step.
 #[derive(Debug)]
-pub struct Story {
+pub struct TestCluster {
     /// The simulated world, for scripts that need more than puts and gets.
     pub world: World,
 }
@@ -82,15 +82,15 @@ impl RequestResult {
     }
 }
 
-impl Story {
+impl TestCluster {
     /// Returns a simulated cluster of five ready nodes, for a scripted test.
     ///
     /// # Panics
     ///
     /// If the nodes do not become ready.
     #[must_use]
-    pub fn begin(seed: u64) -> Self {
-        Self::with(Options::fault_free(seed))
+    pub fn new(seed: u64) -> Self {
+        Self::with_options(Options::fault_free(seed))
     }
 
     /// Returns a simulated cluster with these options for a scripted test, after all nodes are ready.
@@ -99,7 +99,7 @@ impl Story {
     ///
     /// If the nodes do not become ready.
     #[must_use]
-    pub fn with(options: Options) -> Self {
+    pub fn with_options(options: Options) -> Self {
         let print = std::env::var_os("QUORATE_TRACE").is_some();
         let mut world = World::new(options, print);
         world.outcomes = Some(std::collections::BTreeMap::new());
@@ -276,7 +276,7 @@ impl Story {
     /// # Panics
     ///
     /// If a promise is broken.
-    pub fn end(mut self) {
+    pub fn finish(mut self) {
         if let Err(violation) = self.world.heal_and_check() {
             panic!("{violation}");
         }
