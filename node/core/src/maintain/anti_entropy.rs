@@ -372,7 +372,7 @@ impl AntiEntropy {
             TreeMessage::CompareHashes { .. } => self.on_hash_request(cx, from, id, &message),
             // In another epoch, the leaves may have other numbers.
             TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
-                let body = TreeMessage::Sums {
+                let body = TreeMessage::Hashes {
                     readiness: TreeReadiness::EpochMismatch,
                     differing: Vec::new(),
                 };
@@ -390,7 +390,7 @@ impl AntiEntropy {
             TreeMessage::AskRoots(AskRoots { compare }) => {
                 self.on_roots_request(cx, from, id, compare);
             }
-            TreeMessage::Sums { .. }
+            TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
             | TreeMessage::Chunks { .. }

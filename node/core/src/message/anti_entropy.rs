@@ -56,7 +56,8 @@ pub struct SubtreeHash {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
     /// The subtree's hash at the node that asks.
-    pub sum: u64,
+    #[serde(rename = "sum")]
+    pub hash: u64,
 }
 
 /// A subtree whose hashes differ, with the hashes of its children at the node that answers.
@@ -65,7 +66,8 @@ pub struct DifferingSubtree {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
     /// The children's hashes, in ascending order of their prefixes.
-    pub sums: Vec<u64>,
+    #[serde(rename = "sums")]
+    pub hashes: Vec<u64>,
 }
 
 /// Whether two nodes can compare their Merkle trees now, or why not.
@@ -186,7 +188,8 @@ pub enum TreeMessage {
         ms_ago: u64,
     },
     /// The answer to `Ask`: the prefixes that differ.
-    Sums {
+    #[serde(rename = "Sums")]
+    Hashes {
         /// Whether the receiver could compare.
         readiness: TreeReadiness,
         /// The subtrees whose hashes differ, in the order of the request.
@@ -228,7 +231,8 @@ pub enum TreeMessage {
     /// The answer to `AskChunks`.
     Chunks {
         /// The sums of the first chunks. Chunks that were too large or unreadable are left out at the end.
-        sums: Vec<u64>,
+        #[serde(rename = "sums")]
+        hashes: Vec<u64>,
     },
     /// Asks a peer for its records of these keys.
     Pull {
@@ -265,9 +269,9 @@ impl TreeMessage {
             Self::CompareHashes {
                 branches, suspect_leaves, ..
             } => 20 + branches.len() * 17 + suspect_leaves.len() * 5,
-            Self::Sums { differing, .. } => {
-                let sums = differing.iter().map(|part| 12 + part.sums.len() * 9);
-                8 + sums.sum::<usize>()
+            Self::Hashes { differing, .. } => {
+                let sizes = differing.iter().map(|part| 12 + part.hashes.len() * 9);
+                8 + sizes.sum::<usize>()
             }
             Self::AskLeaves { leaves, .. } => 40 + leaves.len() * 5,
             Self::Leaves { entries, .. } => {
@@ -283,7 +287,7 @@ impl TreeMessage {
                 40 + leaves.len() * 5 + ends.iter().flatten().map(record_key).sum::<usize>()
             }
             Self::Agreed { .. } => 10,
-            Self::Chunks { sums } => 8 + sums.len() * 9,
+            Self::Chunks { hashes: sizes } => 8 + sizes.len() * 9,
             Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {

@@ -143,7 +143,7 @@ fn prefixes_that_do_not_exist_are_refused() {
         let body = TreeMessage::CompareHashes {
             epoch: RingEpoch::FIRST,
             placement: Placement::new(3),
-            branches: vec![SubtreeHash { prefix, sum: 0 }],
+            branches: vec![SubtreeHash { prefix, hash: 0 }],
             suspect_leaves: Vec::new(),
         };
         let id = RpcId(1);

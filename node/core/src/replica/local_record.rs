@@ -23,8 +23,8 @@ pub(crate) struct StoredRecord {
     pub(crate) bytes: Bytes,
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
     /// needed when the record is written, and again when it is replaced.
-    pub(crate) sum: OnceLock<u64>,
-    /// Cached like `sum`, in buckets with indexes.
+    pub(crate) merkle_hash: OnceLock<u64>,
+    /// Cached like `merkle_hash`, in buckets with indexes.
     pub(super) index_entries: OnceLock<IndexEntries>,
 }
 
@@ -44,7 +44,7 @@ impl StoredRecord {
         Self {
             record,
             bytes,
-            sum: OnceLock::new(),
+            merkle_hash: OnceLock::new(),
             index_entries: OnceLock::new(),
         }
     }

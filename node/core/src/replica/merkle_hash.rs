@@ -53,7 +53,7 @@ impl RecordHasher {
         match local {
             LocalRecord::Absent => 0,
             LocalRecord::Unreadable => self.hash_corrupt_record(key),
-            LocalRecord::Present(stored) => *stored.sum.get_or_init(|| {
+            LocalRecord::Present(stored) => *stored.merkle_hash.get_or_init(|| {
                 let state = self.hash_version_set(key, &stored.record.version_set);
                 if stored.record.suspect {
                     state.wrapping_add(self.hash_corrupt_record(key))

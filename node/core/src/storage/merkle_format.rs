@@ -17,7 +17,7 @@ use quorate_ring::Placement;
 use super::{RecordKey, MERKLE_SEAL_KEY, Table, Write};
 
 const VERSION: u8 = 2;
-const SUM_BYTES: usize = 9;
+const LEAF_HASH_BYTES: usize = 9;
 /// The prefix of the rows of sections. They follow those of all leaves.
 pub(crate) const SECTIONS_START: &[u8] = &[u8::MAX];
 
@@ -34,14 +34,14 @@ pub(crate) enum TreeRow {
 
 /// Returns the write that stores a Merkle leaf's hashes, one for each replica count (placement). `None`
 /// marks the hashes as unknown.
-pub(crate) fn put_leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
+pub(crate) fn put_leaf(leaf: u32, hashes: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
     let table = Table::Trees;
     let key = Bytes::copy_from_slice(&leaf.to_be_bytes());
-    let is_known = sums.is_some();
-    let mut value = BytesMut::with_capacity(SUM_BYTES);
-    for (placement, sum) in sums.into_iter().flatten().filter(|(_, sum)| *sum != 0) {
+    let is_known = hashes.is_some();
+    let mut value = BytesMut::with_capacity(LEAF_HASH_BYTES);
+    for (placement, hash) in hashes.into_iter().flatten().filter(|(_, hash)| *hash != 0) {
         value.put_u8(placement.id());
-        value.put_u64_le(sum);
+        value.put_u64_le(hash);
     }
     if is_known && value.is_empty() {
         return Write::Delete { table, key };
@@ -92,13 +92,13 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
         });
     }
     let leaf = u32::from_be_bytes(key.try_into().ok()?);
-    let sums = value.chunks(SUM_BYTES).map(|mut bytes| {
-        let is_whole = bytes.len() == SUM_BYTES;
+    let hashes = value.chunks(LEAF_HASH_BYTES).map(|mut bytes| {
+        let is_whole = bytes.len() == LEAF_HASH_BYTES;
         is_whole.then(|| (Placement::from_id(bytes.get_u8()), bytes.get_u64_le()))
     });
     // If the entry is damaged, treat the leaf's hashes as unknown.
-    let sums = sums.collect::<Option<_>>().unwrap_or_default();
-    Some(TreeRow::Leaf(leaf, sums))
+    let hashes = hashes.collect::<Option<_>>().unwrap_or_default();
+    Some(TreeRow::Leaf(leaf, hashes))
 }
 
 fn section_key(end: &RecordKey) -> Bytes {
@@ -107,7 +107,7 @@ fn section_key(end: &RecordKey) -> Bytes {
 
 /// Returns the write that stores a section, with the boundary before it and its sum if that is `known`.
 pub(crate) fn put_section(end: &RecordKey, known: Option<(&RecordKey, u64)>) -> Write {
-    let value = known.map(|(start, sum)| [&sum.to_le_bytes()[..], &start.key[..]].concat());
+    let value = known.map(|(start, hash)| [&hash.to_le_bytes()[..], &start.key[..]].concat());
     Write::Put {
         table: Table::Trees,
         key: section_key(end),
@@ -131,7 +131,7 @@ pub(crate) fn parse_section(
     let known = value.split_first_chunk();
     Some((
         end,
-        known.map(|(sum, start)| (value.slice_ref(start), u64::from_le_bytes(*sum))),
+        known.map(|(hash, start)| (value.slice_ref(start), u64::from_le_bytes(*hash))),
     ))
 }
 
@@ -151,8 +151,8 @@ mod tests {
         let by_placement = [(Placement::new(2), 5), (Placement::new(3), 0x0102)];
         let (key, value) = stored(put_leaf(0x1_0203, Some(by_placement.into_iter())));
         assert_eq!(key[..], [0, 1, 2, 3]);
-        let sums = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
-        assert_eq!(value[..], sums);
+        let hashes = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
+        assert_eq!(value[..], hashes);
         let item = TreeRow::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
         let (key, value) = stored(mark_trees_valid(7, [(9, Placement::new(3))].into_iter()));

@@ -181,7 +181,7 @@ impl Prefix {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LeafBlock {
-    sum: u64,
+    hash: u64,
     /// One bit for each leaf in this block: set if the leaf's sum of record hashes is not zero.
     nonzero_bitmap: [u64; BLOCK_LEAVES as usize / 64],
     leaves: [u64; BLOCK_LEAVES as usize],
@@ -189,16 +189,16 @@ struct LeafBlock {
 
 impl LeafBlock {
     const EMPTY: Self = Self {
-        sum: 0,
+        hash: 0,
         nonzero_bitmap: [0; BLOCK_LEAVES as usize / 64],
         leaves: [0; BLOCK_LEAVES as usize],
     };
 
-    fn set(&mut self, offset: usize, sum: u64) {
-        let old = std::mem::replace(&mut self.leaves[offset], sum);
-        self.sum = self.sum.wrapping_sub(old).wrapping_add(sum);
+    fn set(&mut self, offset: usize, hash: u64) {
+        let old = std::mem::replace(&mut self.leaves[offset], hash);
+        self.hash = self.hash.wrapping_sub(old).wrapping_add(hash);
         let bit = 1 << (offset % 64);
-        if sum == 0 {
+        if hash == 0 {
             self.nonzero_bitmap[offset / 64] &= !bit;
         } else {
             self.nonzero_bitmap[offset / 64] |= bit;
@@ -243,13 +243,13 @@ impl MerkleTrie {
     }
 
     /// Sets one leaf's sum of record hashes.
-    pub fn set(&mut self, leaf: u32, sum: u64) {
+    pub fn set(&mut self, leaf: u32, hash: u64) {
         let (at, offset) = block_position(leaf);
         let block = self
             .blocks
             .entry(at)
             .or_insert_with(|| Box::new(LeafBlock::EMPTY));
-        block.set(offset, sum);
+        block.set(offset, hash);
         if block.is_empty() {
             self.blocks.remove(&at);
         }
@@ -264,12 +264,12 @@ impl MerkleTrie {
 
     /// Returns the sum of the record hashes in a range of leaves.
     #[must_use]
-    pub fn sum(&self, span: LeafRange) -> u64 {
+    pub fn hash(&self, span: LeafRange) -> u64 {
         let parts = self.blocks_in(span).map(|(at, block)| {
             let first = span.first.saturating_sub(*at) as usize;
             let end = (span.end - at).min(BLOCK_LEAVES) as usize;
             if end - first == block.leaves.len() {
-                return block.sum;
+                return block.hash;
             }
             block.leaves[first..end]
                 .iter()
@@ -287,7 +287,7 @@ impl MerkleTrie {
     /// Returns the sum of the record hashes in the leaves that lie both in `all` and in one of
     /// `spans`. The spans must be in ascending order.
     #[must_use]
-    pub fn sum_within(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
+    pub fn hash_within(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
         let from = spans.partition_point(|span| span.end <= all.first);
         let below = spans[from..].iter().take_while(|span| span.first < all.end);
         below.fold(0_u64, |sum, span| {
@@ -295,7 +295,7 @@ impl MerkleTrie {
                 first: span.first.max(all.first),
                 end: span.end.min(all.end),
             };
-            sum.wrapping_add(self.sum(part))
+            sum.wrapping_add(self.hash(part))
         })
     }
 
@@ -303,7 +303,7 @@ impl MerkleTrie {
     pub fn nonzero_leaves(&self, span: LeafRange) -> impl Iterator<Item = (u32, u64)> + '_ {
         let leaves = self.blocks_in(span).flat_map(|(at, block)| {
             let used = block.nonzero_leaves();
-            used.map(move |(offset, sum)| (at + offset, sum))
+            used.map(move |(offset, hash)| (at + offset, hash))
         });
         leaves.filter(move |(leaf, _)| span.first <= *leaf && *leaf < span.end)
     }
@@ -363,11 +363,11 @@ mod tests {
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
                 let prefix = Prefix::new(depth, bits).unwrap();
-                prop_assert_eq!(trie.sum(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
-                let children = DEPTH.children(prefix).map(|child| trie.sum(DEPTH.leaf_range(child)));
+                prop_assert_eq!(trie.hash(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
+                let children = DEPTH.children(prefix).map(|child| trie.hash(DEPTH.leaf_range(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
-                    prop_assert_eq!(sum, trie.sum(DEPTH.leaf_range(prefix)));
+                    prop_assert_eq!(sum, trie.hash(DEPTH.leaf_range(prefix)));
                 }
             }
         }
@@ -382,7 +382,7 @@ mod tests {
                 trie
             });
             prop_assert_eq!(&backwards, &build_trie(&first));
-            let same = build_trie(&first).sum(ALL) == build_trie(&second).sum(ALL);
+            let same = build_trie(&first).hash(ALL) == build_trie(&second).hash(ALL);
             prop_assert_eq!(same, first == second);
         }
 
@@ -396,13 +396,13 @@ mod tests {
             let spans: Vec<LeafRange> = (0..1_u32 << bits)
                 .map(|p| LeafRange { first: p << width, end: (p + 1) << width })
                 .collect();
-            prop_assert_eq!(trie.sum_within(ALL, &spans), trie.sum(ALL));
+            prop_assert_eq!(trie.hash_within(ALL, &spans), trie.hash(ALL));
             let half: Vec<LeafRange> = spans.iter().step_by(2).copied().collect();
             let expected = half.iter().fold(0, |sum: u64, span| {
                 sum.wrapping_add(naive_hash(&records, *span))
             });
-            prop_assert_eq!(trie.sum_within(ALL, &half), expected);
-            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.sum_within(DEPTH.leaf_range(child), &half));
+            prop_assert_eq!(trie.hash_within(ALL, &half), expected);
+            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.hash_within(DEPTH.leaf_range(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
     }
@@ -435,7 +435,7 @@ mod tests {
     fn a_prefix_of_a_deeper_tree_has_no_leaves_and_no_children() {
         let prefix = Prefix::new(24, 7).unwrap();
         assert_eq!(
-            build_trie(&[(0, 1)].into()).sum_within(DEPTH.leaf_range(prefix), &[ALL]),
+            build_trie(&[(0, 1)].into()).hash_within(DEPTH.leaf_range(prefix), &[ALL]),
             0
         );
         assert_eq!(DEPTH.children(prefix).len(), 0);

@@ -93,7 +93,7 @@ impl AntiEntropy {
             }
             TreeMessage::Push { records } => Some(PendingResponse::for_push(from, id, records)),
             TreeMessage::CompareHashes { .. }
-            | TreeMessage::Sums { .. }
+            | TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
             | TreeMessage::Chunks { .. }
@@ -157,7 +157,7 @@ impl AntiEntropy {
             responses::differing_subtrees(&trees, from, *placement, branches)
         } else {
             let differing = Vec::new();
-            TreeMessage::Sums {
+            TreeMessage::Hashes {
                 readiness,
                 differing,
             }

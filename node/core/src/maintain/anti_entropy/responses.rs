@@ -56,16 +56,16 @@ pub(super) fn differing_subtrees(
     let shared = trees.shared_ranges.shared_leaves((from, placement));
     let trie = trees.forest.trie(placement);
     let depth = trees.forest.depth();
-    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(depth.leaf_range(prefix), shared));
+    let hash = |prefix| trie.map_or(0, |trie| trie.hash_within(depth.leaf_range(prefix), shared));
     let differing = branches
         .iter()
         .take(BatchLimits::CROSS_SITE.branches)
-        .filter(|branch| sum(branch.prefix) != branch.sum)
+        .filter(|branch| hash(branch.prefix) != branch.hash)
         .map(|branch| DifferingSubtree {
             prefix: branch.prefix,
-            sums: depth.children(branch.prefix).map(sum).collect(),
+            hashes: depth.children(branch.prefix).map(hash).collect(),
         });
-    TreeMessage::Sums {
+    TreeMessage::Hashes {
         readiness: TreeReadiness::Ready,
         differing: differing.collect(),
     }
@@ -255,8 +255,8 @@ impl PendingResponse {
 fn leaf_scan_reply(scan: LeafScan) -> TreeMessage {
     if let LeafScanMode::Sums(..) = scan.mode {
         let chunks = scan.chunks.iter().filter(|_| !scan.is_incomplete);
-        let sums = chunks.map(|(_, sum)| *sum).collect();
-        return TreeMessage::Chunks { sums };
+        let hashes = chunks.map(|(_, hash)| *hash).collect();
+        return TreeMessage::Chunks { hashes };
     }
     TreeMessage::Leaves {
         // Keys in an unreadable part of the store are missing from the list. The peer then pushes their

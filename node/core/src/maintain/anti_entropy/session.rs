@@ -174,7 +174,7 @@ impl Session {
         let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
         let branches = self.pending_subtrees.drain(from..).map(|prefix| SubtreeHash {
             prefix,
-            sum: trie.map_or(0, |trie| trie.sum_within(self.depth.leaf_range(prefix), shared)),
+            hash: trie.map_or(0, |trie| trie.hash_within(self.depth.leaf_range(prefix), shared)),
         });
         let message = TreeMessage::CompareHashes {
             epoch: cx.cluster.ring.epoch(),
@@ -197,9 +197,9 @@ impl Session {
         let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
         let mut wrong = Vec::new();
         for part in differing {
-            for (child, sum) in self.depth.children(part.prefix).zip(&part.sums) {
+            for (child, hash) in self.depth.children(part.prefix).zip(&part.hashes) {
                 let span = self.depth.leaf_range(child);
-                let difference = trie.sum_within(span, shared).wrapping_sub(*sum);
+                let difference = trie.hash_within(span, shared).wrapping_sub(*hash);
                 if difference == 0 {
                     continue;
                 }
@@ -224,7 +224,7 @@ impl Session {
             }
         }
         for leaf in wrong {
-            self.recompute_sums(trees, leaf);
+            self.rehash_leaf(trees, leaf);
         }
         self.pending_leaves.sort_unstable();
         self.pending_leaves.dedup();
@@ -509,11 +509,11 @@ impl Session {
         };
         // Each range costs a round trip. So one range covers the differing chunks that lie close together.
         let mut joins_before = 0;
-        for (at, (until, sum)) in own.into_iter().enumerate() {
+        for (at, (until, hash)) in own.into_iter().enumerate() {
             let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
             batch.walk.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
-            if theirs.get(at) != Some(&sum) {
+            if theirs.get(at) != Some(&hash) {
                 match batch.ranges.back_mut().filter(|_| at < joins_before) {
                     Some(range) => range.until = until,
                     None => batch.ranges.push_back(KeyRange { after, until }),
@@ -586,11 +586,11 @@ impl Session {
             self.resize_batches(took, first_timeout(cx, self.peer));
         }
         match response {
-            TreeMessage::Sums {
+            TreeMessage::Hashes {
                 readiness: TreeReadiness::Ready,
                 differing,
             } => self.queue_differing_children(trees, &differing),
-            TreeMessage::Sums { readiness, .. } => SessionStatus::Failed(match readiness {
+            TreeMessage::Hashes { readiness, .. } => SessionStatus::Failed(match readiness {
                 TreeReadiness::EpochMismatch => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
                     "the peer is still loading or building its Merkle tree"
@@ -613,7 +613,7 @@ impl Session {
                 }
                 SessionStatus::InProgress
             }
-            TreeMessage::Chunks { sums } => self.compare_chunks(&sums),
+            TreeMessage::Chunks { hashes } => self.compare_chunks(&hashes),
             TreeMessage::Pulled { .. }
             | TreeMessage::Pushed { .. }
             | TreeMessage::CompareHashes { .. }
@@ -640,7 +640,7 @@ impl Session {
 
     /// Has both nodes read a leaf again, because its sum or that of a section is wrong. The latter may hide a
     /// key that differs, so the session does not agree.
-    fn recompute_sums(&mut self, trees: &mut TreeContext<'_>, leaf: u32) {
+    fn rehash_leaf(&mut self, trees: &mut TreeContext<'_>, leaf: u32) {
         if self.rehashed_leaves.insert(leaf) {
             trees.forest.mark_for_rescan(leaf);
             self.suspect_leaves.push(leaf);

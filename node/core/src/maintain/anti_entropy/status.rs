@@ -53,7 +53,7 @@ impl AntiEntropy {
             PeerSyncReport {
                 peer: *peer,
                 placement: *placement,
-                root: trie.map_or(0, |trie| trie.sum_within(self.forest.depth().all_leaves(), shared)),
+                root: trie.map_or(0, |trie| trie.hash_within(self.forest.depth().all_leaves(), shared)),
                 is_initiator: me < *peer,
                 repair_seq: pair.repair_seq,
                 agreed_ms_ago: pair.in_sync_at.map(ago),

@@ -44,19 +44,19 @@ fn peer_response(
     is_incomplete: bool,
 ) -> Result<TreeMessage, Box<TreeMessage>> {
     let leaf = peer_key.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
-    let sum = |prefix: Prefix| {
+    let hash = |prefix: Prefix| {
         let span = Depth::MIN.leaf_range(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     Ok(match request {
-        TreeMessage::CompareHashes { branches, .. } => TreeMessage::Sums {
+        TreeMessage::CompareHashes { branches, .. } => TreeMessage::Hashes {
             readiness: TreeReadiness::Ready,
             differing: branches
                 .iter()
-                .filter(|branch| sum(branch.prefix) != branch.sum)
+                .filter(|branch| hash(branch.prefix) != branch.hash)
                 .map(|branch| DifferingSubtree {
                     prefix: branch.prefix,
-                    sums: Depth::MIN.children(branch.prefix).map(sum).collect(),
+                    hashes: Depth::MIN.children(branch.prefix).map(hash).collect(),
                 })
                 .collect(),
         },

@@ -249,7 +249,7 @@ fn wide_leaves_and_compaction() -> Vec<Message> {
             after: None,
             ends: vec![Some(record_key()), None],
         },
-        TreeMessage::Chunks { sums: vec![6] },
+        TreeMessage::Chunks { hashes: vec![6] },
     ];
     let base = Base {
         sums: [(WindowEnd(9), -3)].into(),

@@ -29,11 +29,11 @@ pub(crate) fn digest(version_set: &VersionSet) -> u128 {
 /// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
 /// A client can compute the same digest from the answer to a read.
 pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
-    values.into_iter().fold(0, |sum, value| {
+    values.into_iter().fold(0, |hash, value| {
         let Version {
             dot, expires_at_ms, ..
         } = value.borrow();
-        sum.wrapping_add(xxh3_64_with_seed(
+        hash.wrapping_add(xxh3_64_with_seed(
             dot.as_bytes(),
             expires_at_ms.unwrap_or(0),
         ))

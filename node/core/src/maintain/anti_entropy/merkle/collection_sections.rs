@@ -48,7 +48,7 @@ const BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, Copy, Debug)]
 struct Section {
     /// The sum of the hashes of its records, with all completed writes; `None` if it is unknown.
-    sum: Option<u64>,
+    hash: Option<u64>,
     /// No staged write with a higher number is in this section.
     last_write: u64,
 }
@@ -59,7 +59,7 @@ enum SectionTask {
     #[default]
     Idle,
     /// Reads the section that ends here. Holds the sum of the earlier pages.
-    Summing(RecordKey, u64),
+    Hashing(RecordKey, u64),
     Saving(Vec<RecordKey>),
     /// Deletes the row of a boundary whose item is gone.
     Removing(RecordKey),
@@ -124,7 +124,7 @@ impl Sections {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
         let (end, section) = later.next().filter(|(end, _)| is_same_collection(start, end))?;
-        Some((end, section.sum?))
+        Some((end, section.hash?))
     }
 
     /// Returns the boundaries with these tokens.
@@ -143,7 +143,7 @@ impl Sections {
         self.trusts_stored_hashes = false;
         let ends: Vec<RecordKey> = self.boundaries(tokens).cloned().collect();
         for end in ends {
-            self.forget_sum(end);
+            self.invalidate_hash(end);
         }
     }
 
@@ -170,7 +170,7 @@ impl Sections {
 
     /// Notes that the writes in progress may change a section, which may be a new one.
     fn mark_dirty(&mut self, end: RecordKey) -> &mut Section {
-        if matches!(&self.task, SectionTask::Summing(read, _) if *read == end) {
+        if matches!(&self.task, SectionTask::Hashing(read, _) if *read == end) {
             self.task = SectionTask::Idle;
         }
         self.unsaved.insert(end.clone());
@@ -178,7 +178,7 @@ impl Sections {
         let section = self.by_end.entry(end).or_insert_with_key(|end| {
             *bytes += SECTION_BYTES + end.key.len();
             Section {
-                sum: None,
+                hash: None,
                 last_write: 0,
             }
         });
@@ -186,8 +186,8 @@ impl Sections {
         section
     }
 
-    fn forget_sum(&mut self, end: RecordKey) {
-        self.mark_dirty(end).sum = None;
+    fn invalidate_hash(&mut self, end: RecordKey) {
+        self.mark_dirty(end).hash = None;
     }
 
     /// Returns the row that must be in the batch of a record.
@@ -201,9 +201,9 @@ impl Sections {
         let splits = is_loading || (!is_removal && self.is_boundary(key));
         if splits && self.bytes < BYTES_MAX && !self.by_end.contains_key(key) {
             if let Some(split) = self.boundary_after(key) {
-                self.forget_sum(split);
+                self.invalidate_hash(split);
             }
-            self.forget_sum(key.deep_copy());
+            self.invalidate_hash(key.deep_copy());
         } else if is_loading && !self.by_end.contains_key(key) {
             self.invalidate_range(key.token..=key.token);
             return Some(merkle_format::put_section(key, None));
@@ -212,7 +212,7 @@ impl Sections {
         let row = merkle_format::put_section(&end, None);
         if is_removal && end == *key {
             // The scan of the section will notice that its boundary is gone.
-            self.forget_sum(end);
+            self.invalidate_hash(end);
         } else {
             self.mark_dirty(end);
         }
@@ -230,10 +230,10 @@ impl Sections {
             return;
         };
         if matches!(old, LocalRecord::Unreadable) {
-            self.forget_sum(end);
-        } else if let Some(Section { sum: Some(sum), .. }) = self.by_end.get_mut(&end) {
+            self.invalidate_hash(end);
+        } else if let Some(Section { hash: Some(section_hash), .. }) = self.by_end.get_mut(&end) {
             let [old, new] = [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
-            *sum = sum.wrapping_add(new).wrapping_sub(old);
+            *section_hash = section_hash.wrapping_add(new).wrapping_sub(old);
         }
     }
 
@@ -253,15 +253,15 @@ impl Sections {
                 self.load_rows(page, more);
                 return Some(MaintenanceStep::Wait(Duration::ZERO));
             }
-            (Trigger::Scanned { page, more }, SectionTask::Summing(end, sum)) => {
-                return self.add_page(end, sum, page, more);
+            (Trigger::Scanned { page, more }, SectionTask::Hashing(end, section_hash)) => {
+                return self.add_page(end, section_hash, page, more);
             }
             (Trigger::Written, SectionTask::Removing(end)) => {
                 self.by_end.remove(&end);
                 self.unsaved.remove(&end);
                 self.bytes -= SECTION_BYTES + end.key.len();
                 if let Some(longer) = self.boundary_after(&end) {
-                    self.forget_sum(longer);
+                    self.invalidate_hash(longer);
                 }
             }
             (Trigger::Rejected, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
@@ -278,7 +278,7 @@ impl Sections {
             };
             let before = self.boundary_before(&end).map(|start| &start.key);
             let known = known.filter(|(start, _)| self.trusts_stored_hashes && before == Some(start));
-            self.mark_dirty(end.deep_copy()).sum = known.as_ref().map(|(_, sum)| *sum);
+            self.mark_dirty(end.deep_copy()).hash = known.as_ref().map(|(_, section_hash)| *section_hash);
             if known.is_some() {
                 self.unsaved.remove(&end);
             }
@@ -301,7 +301,7 @@ impl Sections {
         for end in next {
             let section = self.by_end[&end];
             let start = self.boundary_before(&end);
-            match start.zip(section.sum) {
+            match start.zip(section.hash) {
                 _ if self.idle_through_write < section.last_write => {}
                 known @ Some(_) => {
                     rows.push(merkle_format::put_section(&end, known));
@@ -313,7 +313,7 @@ impl Sections {
                     let first = start
                         .map_or_else(|| end.store_key(), |start| successor(&start.store_key()));
                     self.cursor = Some(end.clone());
-                    self.task = SectionTask::Summing(end.clone(), 0);
+                    self.task = SectionTask::Hashing(end.clone(), 0);
                     return scan_through(first, &end);
                 }
                 None => break,
@@ -324,11 +324,11 @@ impl Sections {
         MaintenanceStep::Write(rows)
     }
 
-    /// Adds a page of a section's records to the `sum` of the earlier ones.
+    /// Adds a page of a section's records to the `section_hash` of the earlier ones.
     fn add_page(
         &mut self,
         end: RecordKey,
-        mut sum: u64,
+        mut section_hash: u64,
         page: ScanResult<'_>,
         more: bool,
     ) -> Option<MaintenanceStep> {
@@ -339,13 +339,13 @@ impl Sections {
         };
         for (store_key, value) in items {
             if let Some(key) = RecordKey::parse(store_key) {
-                sum = sum.wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
+                section_hash = section_hash.wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
             }
         }
         let end_key = end.store_key();
         let last = items.last().map(|(key, _)| key);
         if let Some(last) = last.filter(|last| more && **last < end_key) {
-            self.task = SectionTask::Summing(end.clone(), sum);
+            self.task = SectionTask::Hashing(end.clone(), section_hash);
             return Some(scan_through(successor(last), &end));
         }
         if last != Some(&end_key) || !self.is_boundary(&end) {
@@ -357,7 +357,7 @@ impl Sections {
             return Some(MaintenanceStep::Write(rows));
         }
         if self.boundary_before(&end).is_some() {
-            self.by_end.get_mut(&end)?.sum = Some(sum);
+            self.by_end.get_mut(&end)?.hash = Some(section_hash);
         } else {
             self.unsaved.remove(&end);
         }

@@ -99,9 +99,9 @@ impl TreeScan {
             return true;
         }
         match &mut self.partial_leaf {
-            Some((last, sums)) if record_key <= last && !self.scanned_hashes.contains_key(record_key) => {
-                let sum = sums.entry(record_key.bucket).or_default();
-                *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
+            Some((last, hashes)) if record_key <= last && !self.scanned_hashes.contains_key(record_key) => {
+                let leaf_hash = hashes.entry(record_key.bucket).or_default();
+                *leaf_hash = leaf_hash.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
                 old.is_some()
             }
             Some(_) | None => {
@@ -609,7 +609,7 @@ impl MerkleForest {
             },
             replica,
         );
-        let mut sums = scan.partial_leaf.take().map(|(_, sums)| sums).unwrap_or_default();
+        let mut hashes = scan.partial_leaf.take().map(|(_, hashes)| hashes).unwrap_or_default();
         for (record_key, hash) in states
             .into_iter()
             .filter(|(record_key, _)| *record_key <= last)
@@ -618,11 +618,11 @@ impl MerkleForest {
             if hash == self.hasher.hash_corrupt_record(&record_key) {
                 scan.scanned_hashes.insert(record_key, hash);
             } else {
-                let sum = sums.entry(record_key.bucket).or_default();
-                *sum = sum.wrapping_add(hash);
+                let leaf_hash = hashes.entry(record_key.bucket).or_default();
+                *leaf_hash = leaf_hash.wrapping_add(hash);
             }
         }
-        scan.partial_leaf = Some((last, sums));
+        scan.partial_leaf = Some((last, hashes));
         scan.is_paused = true;
     }
 
@@ -642,43 +642,43 @@ impl MerkleForest {
         let depth = self.depth;
         let states = states
             .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
-        let partial_leaf = active.partial_leaf.into_iter().flat_map(|(_, sums)| sums);
-        let partial_leaf = partial_leaf.map(|(bucket, sum)| (span.first, bucket, sum));
-        let mut sums: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
+        let partial_leaf = active.partial_leaf.into_iter().flat_map(|(_, hashes)| hashes);
+        let partial_leaf = partial_leaf.map(|(bucket, leaf_hash)| (span.first, bucket, leaf_hash));
+        let mut hashes: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
         for (leaf, bucket, hash) in states.chain(partial_leaf) {
             if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
                 && hash != 0
             {
-                let leaves = sums.entry(placement).or_default();
-                let sum = leaves.entry(leaf).or_default();
-                *sum = sum.wrapping_add(hash);
+                let leaves = hashes.entry(placement).or_default();
+                let leaf_hash = leaves.entry(leaf).or_default();
+                *leaf_hash = leaf_hash.wrapping_add(hash);
             }
         }
-        for placement in sums.keys() {
+        for placement in hashes.keys() {
             self.tries.entry(*placement).or_default();
         }
         if let Some(leaf) = unreadable_leaf {
             let hash = self.hasher.hash_unreadable_leaf(leaf);
             for placement in self.tries.keys() {
-                let leaves = sums.entry(*placement).or_default();
-                let sum = leaves.entry(leaf).or_default();
-                *sum = sum.wrapping_add(hash);
+                let leaves = hashes.entry(*placement).or_default();
+                let leaf_hash = leaves.entry(leaf).or_default();
+                *leaf_hash = leaf_hash.wrapping_add(hash);
             }
         }
         let none = BTreeMap::new();
         let mut wrong = 0;
         for (placement, trie) in &mut self.tries {
-            let expected = sums.get(placement).unwrap_or(&none);
+            let expected = hashes.get(placement).unwrap_or(&none);
             let gone: Vec<u32> = trie
                 .nonzero_leaves(span)
                 .map(|(leaf, _)| leaf)
                 .filter(|leaf| !expected.contains_key(leaf))
                 .collect();
             let gone = gone.into_iter().map(|leaf| (leaf, 0));
-            for (leaf, sum) in expected.iter().map(|(leaf, sum)| (*leaf, *sum)).chain(gone) {
-                if trie.leaf(leaf) != sum {
+            for (leaf, leaf_hash) in expected.iter().map(|(leaf, leaf_hash)| (*leaf, *leaf_hash)).chain(gone) {
+                if trie.leaf(leaf) != leaf_hash {
                     wrong += 1;
-                    trie.set(leaf, sum);
+                    trie.set(leaf, leaf_hash);
                     self.persisted.outdated.insert(leaf);
                 }
             }

@@ -24,7 +24,7 @@ const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
 const SKIPPED_PER_LEAF_MAX: usize = 4;
 /// The leader of a comparison sums up about this many bytes of records for one request.
-const SUMMED_BYTES: usize = 16 << 20;
+const HASHED_BYTES_MAX: usize = 16 << 20;
 
 /// What a scan of Merkle leaves is for.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(crate) struct LeafScan {
     /// The sum of the chunk that is not complete.
     sum: u64,
     /// How many records were summed up, and their bytes.
-    summed: (usize, usize),
+    hashed_totals: (usize, usize),
     /// True if the scan has stopped before the end of its range.
     pub(crate) more: bool,
     /// True if damage has kept the store from listing some keys.
@@ -99,7 +99,7 @@ impl LeafScan {
             entries: Vec::new(),
             chunks: Vec::new(),
             sum: 0,
-            summed: (0, 0),
+            hashed_totals: (0, 0),
             more: false,
             is_incomplete: false,
             corrupt_keys: Vec::new(),
@@ -226,13 +226,13 @@ impl LeafScan {
     }
 
     fn is_full(&self) -> bool {
-        let (records, bytes) = self.summed;
+        let (records, bytes) = self.hashed_totals;
         match self.mode {
             LeafScanMode::Keys(max) => max <= self.entries.len(),
-            LeafScanMode::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
+            LeafScanMode::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || HASHED_BYTES_MAX <= bytes,
             // This node may have far more records in these chunks. Their sums then differ anyway.
             LeafScanMode::Sums(_, each) => {
-                2 * ASK_CHUNKS_MAX * each <= records || 2 * SUMMED_BYTES <= bytes
+                2 * ASK_CHUNKS_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
             }
         }
     }
@@ -246,7 +246,7 @@ impl LeafScan {
     ) -> Option<&'a RecordKey> {
         let mut passed: Option<&RecordKey> = None;
         while !self.is_full()
-            && let Some((end, sum)) = sections.section_after(passed.unwrap_or(after))
+            && let Some((end, hash)) = sections.section_after(passed.unwrap_or(after))
         {
             let start = passed.unwrap_or(after);
             match &self.mode {
@@ -255,7 +255,7 @@ impl LeafScan {
                     self.close_chunk(Some(start.clone()));
                     continue;
                 }
-                LeafScanMode::Chunks(_) => self.chunks.push((Some(end.clone()), sum)),
+                LeafScanMode::Chunks(_) => self.chunks.push((Some(end.clone()), hash)),
                 LeafScanMode::Sums(ends, _) => {
                     // The section must lie within one of the peer's chunks.
                     let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
@@ -263,7 +263,7 @@ impl LeafScan {
                     if around.is_none_or(|last| last.is_some_and(|last| last < end)) {
                         break;
                     }
-                    self.add_to_chunk(end.clone(), sum, 0);
+                    self.add_to_chunk(end.clone(), hash, 0);
                 }
             }
             passed = Some(end);
@@ -298,9 +298,9 @@ impl LeafScan {
     fn add_to_chunk(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
         self.close_chunks_before(Some(&record_key));
         self.sum = self.sum.wrapping_add(hash);
-        self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
+        self.hashed_totals = (self.hashed_totals.0 + 1, self.hashed_totals.1 + bytes);
         if let LeafScanMode::Chunks(each) = self.mode
-            && (self.summed.0.is_multiple_of(each) || self.is_full())
+            && (self.hashed_totals.0.is_multiple_of(each) || self.is_full())
         {
             self.close_chunk(Some(record_key));
         }

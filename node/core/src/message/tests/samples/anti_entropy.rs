@@ -17,14 +17,14 @@ pub(super) fn messages() -> Vec<Message> {
         TreeMessage::CompareHashes {
             epoch,
             placement: Placement::new(3),
-            branches: vec![SubtreeHash { prefix, sum: 9 }],
+            branches: vec![SubtreeHash { prefix, hash: 9 }],
             suspect_leaves: vec![1],
         },
-        TreeMessage::Sums {
+        TreeMessage::Hashes {
             readiness: TreeReadiness::Ready,
             differing: vec![DifferingSubtree {
                 prefix,
-                sums: vec![0, u64::MAX],
+                hashes: vec![0, u64::MAX],
             }],
         },
         TreeMessage::AskLeaves {

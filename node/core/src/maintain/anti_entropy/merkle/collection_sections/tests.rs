@@ -132,7 +132,7 @@ impl SectionsModel {
     fn check_hashes(&mut self) -> usize {
         let mut known = 0;
         for start in (0..ITEMS).map(item) {
-            let Some((end, sum)) = self.sections.section_after(&start) else {
+            let Some((end, hash)) = self.sections.section_after(&start) else {
                 continue;
             };
             let records = self
@@ -144,7 +144,7 @@ impl SectionsModel {
                     .hasher
                     .hash_record(&key, &LocalRecord::decode(&key, value))
             });
-            assert_eq!(sum, hashes.fold(0, u64::wrapping_add));
+            assert_eq!(hash, hashes.fold(0, u64::wrapping_add));
             known += 1;
         }
         known

@@ -80,19 +80,19 @@ impl DerivedTable for MerkleForest {
                 self.unhashed_leaves.insert(leaf);
             }
         }
-        let sums = is_certain.then(|| {
+        let hashes = is_certain.then(|| {
             self.tries.iter().map(|(&placement, trie)| {
                 let of_trie = changes
                     .iter()
                     .flatten()
                     .filter(|(changed, _)| *changed == placement);
-                let sum = of_trie.fold(trie.leaf(leaf), |sum, (_, change)| {
-                    sum.wrapping_add(*change)
+                let hash = of_trie.fold(trie.leaf(leaf), |hash, (_, change)| {
+                    hash.wrapping_add(*change)
                 });
-                (placement, sum)
+                (placement, hash)
             })
         });
-        batch.push(merkle_format::put_leaf(leaf, sums));
+        batch.push(merkle_format::put_leaf(leaf, hashes));
     }
 
     fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
@@ -241,13 +241,13 @@ impl MerkleForest {
                     self.persisted.sealed_buckets = replicas.collect();
                     self.persisted.is_seal_invalid = self.persisted.sealed_buckets.is_none();
                 }
-                Some(TreeRow::Leaf(leaf, sums)) if leaf < Depth::MAX.leaves() => {
-                    if sums.is_empty() {
+                Some(TreeRow::Leaf(leaf, hashes)) if leaf < Depth::MAX.leaves() => {
+                    if hashes.is_empty() {
                         self.unhashed_leaves.insert(leaf);
                         self.persisted.outdated.insert(leaf);
                     }
-                    for (placement, sum) in sums {
-                        self.tries.entry(placement).or_default().set(leaf, sum);
+                    for (placement, hash) in hashes {
+                        self.tries.entry(placement).or_default().set(leaf, hash);
                     }
                 }
                 Some(TreeRow::Seal(..) | TreeRow::Leaf(..)) | None => {}
@@ -282,9 +282,9 @@ impl MerkleForest {
         // that it never compares as equal.
         let mut next = self.unhashed_leaves.first_at_or_after(0);
         while let Some(leaf) = next {
-            let sum = self.hasher.hash_unreadable_leaf(leaf);
+            let hash = self.hasher.hash_unreadable_leaf(leaf);
             for placement in catalogue.placements() {
-                self.tries.entry(placement).or_default().set(leaf, sum);
+                self.tries.entry(placement).or_default().set(leaf, hash);
             }
             next = self.unhashed_leaves.first_at_or_after(leaf + 1);
         }
@@ -369,11 +369,11 @@ impl MerkleForest {
                 break;
             }
             if self.is_leaf_up_to_date(leaf) && !replica.is_writing_leaf(leaf) {
-                let sums = self
+                let hashes = self
                     .tries
                     .iter()
                     .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
-                writes.push(merkle_format::put_leaf(leaf, Some(sums)));
+                writes.push(merkle_format::put_leaf(leaf, Some(hashes)));
                 leaves.push(leaf);
             } else if writes_seal && !has_valid_seal {
                 let unknown: Option<std::iter::Empty<_>> = None;

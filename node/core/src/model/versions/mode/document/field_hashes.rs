@@ -81,11 +81,11 @@ impl FieldHashes {
             }
         }
         let mut read = Vec::new();
-        for (sides, sum) in groups.iter().zip(&self.0) {
-            let is_as_read = |side: &&Vec<u64>| side.iter().fold(0, |all, hash| all ^ hash) == *sum;
+        for (sides, xor) in groups.iter().zip(&self.0) {
+            let is_as_read = |side: &&Vec<u64>| side.iter().fold(0, |all, hash| all ^ hash) == *xor;
             match sides.iter().find(is_as_read) {
                 Some(side) => read.extend_from_slice(side),
-                None => read.extend(subset_with_xor(sides.concat(), *sum)?),
+                None => read.extend(subset_with_xor(sides.concat(), *xor)?),
             }
         }
         read.sort_unstable();
@@ -119,8 +119,8 @@ impl ReadFields {
     }
 }
 
-/// Returns those of `hashes` whose XOR is `sum`, by Gaussian elimination over GF(2).
-fn subset_with_xor(mut hashes: Vec<u64>, sum: u64) -> Option<Vec<u64>> {
+/// Returns those of `hashes` whose XOR is `xor`, by Gaussian elimination over GF(2).
+fn subset_with_xor(mut hashes: Vec<u64>, xor: u64) -> Option<Vec<u64>> {
     // A row is a XOR of hashes, and the bit set of their positions.
     let reduce = |row: (u64, u64), by: &(u64, u64)| row.min((row.0 ^ by.0, row.1 ^ by.1));
     hashes.sort_unstable();
@@ -130,7 +130,7 @@ fn subset_with_xor(mut hashes: Vec<u64>, sum: u64) -> Option<Vec<u64>> {
     for (at, hash) in hashes.iter().enumerate() {
         basis.push(basis.iter().fold((*hash, 1 << at), reduce));
     }
-    let (rest, chosen) = basis.iter().fold((sum, 0), reduce);
+    let (rest, chosen) = basis.iter().fold((xor, 0), reduce);
     let positions = (0..hashes.len()).filter(|at| chosen & (1 << at) != 0);
     (rest == 0).then(|| positions.map(|at| hashes[at]).collect())
 }
