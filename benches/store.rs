@@ -7,7 +7,7 @@ use std::{hint::black_box, time::Duration};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use quorate_core::storage::{Command, Table, Ticket, Write};
+use quorate_core::storage::{Command, Table, IoId, Write};
 use quorate_store::{
     ScanBounds, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, CommitWorker,
     fdatasync_probe,
@@ -30,7 +30,7 @@ fn group(next: &mut u64, commands: usize) -> Vec<Command> {
         .map(|_| {
             *next += 1;
             Command::Write {
-                ticket: Ticket(*next),
+                io_id: IoId(*next),
                 writes: vec![put(*next)],
             }
         })

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event,
-    storage::{BucketId, Command, RecordKey, Table, Ticket, format, gap::Gap, quarantine},
+    storage::{BucketId, Command, RecordKey, Table, IoId, format, gap::Gap, quarantine},
 };
 use quorate_ring::Target;
 use quorate_sim::{
@@ -401,7 +401,7 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
         fixture.cluster.world.processes[node]
             .disk
             .commit_now(Command::Write {
-                ticket: Ticket(0),
+                io_id: IoId(0),
                 writes,
             });
         fixture.lose_block(node, fixture.gap_around(u64::MAX, u64::MAX));

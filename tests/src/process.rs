@@ -14,7 +14,7 @@ use quorate_core::{
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
     storage::{
-        Command, Completion, Table, Ticket,
+        Command, Completion, Table, IoId,
         identity::{self, META_IDENTITY_KEY, incarnation_table::META_INCARNATIONS_KEY},
     },
 };
@@ -162,8 +162,8 @@ impl Process {
         if run.classes.short_epoch_lease {
             identity.lease_start = identity.lease_end - SHORT_LEASE_EPOCHS;
         }
-        let ticket = Ticket(0);
-        self.disk.commit_now(Command::Write { ticket, writes });
+        let io_id = IoId(0);
+        self.disk.commit_now(Command::Write { io_id, writes });
         // A node whose disk has no cluster configuration yet uses the initial one, which already has the
         // run's buckets.
         let founding =

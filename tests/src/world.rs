@@ -681,7 +681,7 @@ impl World {
             }
             Input::Message(from, message) => machine.handle_message(moment, from, *message),
             Input::Completion(completion) => {
-                self.trace.hash_event(self.now, node as u64, completion.ticket().0);
+                self.trace.hash_event(self.now, node as u64, completion.io_id().0);
                 machine.handle_completion(moment, completion);
             }
             Input::Timeout => machine.handle_timeout(moment),

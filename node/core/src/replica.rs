@@ -66,7 +66,7 @@ use self::{
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::Minter},
     storage::{
-        Command, RecordKey, Ticket, Unreadable,
+        Command, RecordKey, IoId, Unreadable,
         format::Record,
         gap::Gap,
         gc_epochs::{GcEpochs, slot_of},
@@ -89,7 +89,7 @@ pub(crate) use self::{
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type ByTicket<T> = std::collections::HashMap<Ticket, T, FxBuildHasher>;
+type ByIoId<T> = std::collections::HashMap<IoId, T, FxBuildHasher>;
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
@@ -119,15 +119,15 @@ pub(crate) struct Replica {
     /// For each Merkle leaf, how many writes of its records are in progress.
     writes_per_leaf: BTreeMap<u32, usize>,
     /// The store's writes in progress.
-    tickets: ByTicket<WritePurpose>,
+    pending_writes: ByIoId<WritePurpose>,
     /// The store's reads in progress.
-    loads: ByTicket<Load>,
+    loads: ByIoId<Load>,
     slice: JobSlice,
     pub(crate) range_trackers: RangeTrackers,
     /// The last write that the store has completed or refused.
-    last_completed_write: Ticket,
+    last_completed_write: IoId,
     /// The last store command before the latest gap. Reads up to this one may return a lost record.
-    last_io_before_gap: Ticket,
+    last_io_before_gap: IoId,
     pending_write_bytes: usize,
     /// Total bytes of the values from other nodes that wait in queues, over all keys.
     /// Without a limit, a slow disk would fill the memory.
@@ -165,12 +165,12 @@ impl Replica {
             counters: Counters::new(limits),
             depth: Depth::MIN,
             writes_per_leaf: BTreeMap::new(),
-            tickets: <_>::default(),
+            pending_writes: <_>::default(),
             loads: <_>::default(),
             slice: JobSlice::default(),
             range_trackers: RangeTrackers::default(),
-            last_completed_write: Ticket(0),
-            last_io_before_gap: Ticket(0),
+            last_completed_write: IoId(0),
+            last_io_before_gap: IoId(0),
             pending_write_bytes: 0,
             queued_bytes: 0,
             commands: VecDeque::new(),
@@ -347,7 +347,7 @@ impl Replica {
     pub(crate) fn submit(
         &mut self,
         limits: &Limits,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         location: Location,
         caller: Caller,
         job: Job,
@@ -358,7 +358,7 @@ impl Replica {
             return self.reject_at_limit(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.active_keys.remove(&location) {
-            return self.submit_to_active(limits, tickets, location, entry, caller, job);
+            return self.submit_to_active(limits, io_ids, location, entry, caller, job);
         }
         let from_cache = self.cache.find(&location).map(LocalRecord::Present).or_else(|| {
             if let Job::DeleteIfUnchanged(_, unchanged) = &job {
@@ -373,14 +373,14 @@ impl Replica {
         match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
-                self.extend_epoch_lease(tickets);
+                self.extend_epoch_lease(io_ids);
                 self.job_results.push_back((caller, location, JobResult::Read(record_state)));
             }
             _ if self.active_keys.len() >= limits.replica_keys_max => {
                 self.reject_at_limit(caller, location, Limit::ReplicaKeys);
             }
             Some(record_state) => self.run_jobs(
-                tickets,
+                io_ids,
                 location,
                 Box::new(ActiveKey::cached(record_state)),
                 Some((caller, job)),
@@ -392,14 +392,14 @@ impl Replica {
                     loading: false,
                     ..ActiveKey::loading()
                 });
-                self.run_jobs(tickets, location, entry, Some((caller, job)));
+                self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
                 let mut entry = Box::new(ActiveKey::loading());
                 if let Some(limit) = self.queue_limit(limits, &entry, &job) {
                     return self.reject_at_limit(caller, location, limit);
                 }
-                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                self.load_key(io_ids, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
                 self.active_keys.insert(location, entry);
             }
@@ -424,16 +424,16 @@ impl Replica {
 
     /// Stops relying on what the store has held so far. A lost record that still looked stored would never be
     /// refetched, so this clears the cache, and repeats the reads and writes in progress.
-    pub(crate) fn on_gap_opened(&mut self, tickets: &mut u64) {
+    pub(crate) fn on_gap_opened(&mut self, io_ids: &mut u64) {
         self.clear_cache();
         // The lost records may have had the only trace of this node's latest dots.
         self.minter.retire_actors();
-        self.last_io_before_gap = Ticket(*tickets);
+        self.last_io_before_gap = IoId(*io_ids);
         let mut entries = std::mem::take(&mut self.active_keys);
         for (location, entry) in &mut entries {
             if !entry.writes.is_empty() && matches!(entry.latest, LocalRecord::Present(_)) {
                 entry.invalidate_pieces();
-                self.store_latest_state(tickets, entry, location, None, <_>::default());
+                self.store_latest_state(io_ids, entry, location, None, <_>::default());
             }
         }
         self.active_keys = entries;
@@ -442,7 +442,7 @@ impl Replica {
     /// Runs the jobs that have waited for the store to read their key.
     fn on_key_loaded(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         location: Location,
         value: Result<Option<Bytes>, Unreadable>,
     ) {
@@ -489,7 +489,7 @@ impl Replica {
                 .filter(|_| matches!(record_state, LocalRecord::Unreadable));
             entry.latest = record_state.clone();
             entry.durable = record_state;
-            self.run_jobs(tickets, location, entry, None);
+            self.run_jobs(io_ids, location, entry, None);
         }
     }
 
@@ -524,7 +524,7 @@ impl Replica {
     /// job changed it.
     fn run_jobs(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         location: Location,
         mut entry: Box<ActiveKey>,
         mut new: Option<(Caller, Job)>,
@@ -545,7 +545,7 @@ impl Replica {
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
             if !next.changed && entry.must_reread(&job) {
-                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                self.load_key(io_ids, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.peer_value_bytes();
                 self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front(caller.operation(), (caller, job));
@@ -555,7 +555,7 @@ impl Replica {
                 entry.loading = true;
                 break;
             }
-            let waits = self.run_job(tickets, &mut entry, &location, caller, job, &mut next);
+            let waits = self.run_job(io_ids, &mut entry, &location, caller, job, &mut next);
             let (writes, vote) = match waits {
                 JobWait::No => continue,
                 JobWait::ForNextWrite => (true, None),
@@ -586,21 +586,21 @@ impl Replica {
             // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
             let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
             self.store_latest_state(
-                tickets,
+                io_ids,
                 &mut entry,
                 &location,
                 sync.then(hint_index::sync_marker),
                 callers,
             );
         }
-        self.extend_epoch_lease(tickets);
+        self.extend_epoch_lease(io_ids);
         self.keep_active_or_cache(location, entry);
     }
 
     /// Performs one job on a loaded key, and returns what the job's answer has to wait for.
     fn run_job(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
@@ -635,24 +635,24 @@ impl Replica {
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::DeleteIfUnchanged(record, _) => {
-                self.drop_record(tickets, entry, location, caller, &record);
+                self.drop_record(io_ids, entry, location, caller, &record);
                 JobWait::No
             }
             Job::Quarantine(record, now_ms) => {
-                self.quarantine(tickets, entry, location, caller, &record, now_ms);
+                self.quarantine(io_ids, entry, location, caller, &record, now_ms);
                 JobWait::No
             }
             Job::Remove => {
                 if !next.changed {
-                    self.remove(tickets, entry, location);
+                    self.remove(io_ids, entry, location);
                 }
                 JobWait::ForPendingWrites
             }
             Job::EndRecovery { deletes_unreadable } => {
-                self.end_recovery(tickets, entry, location, deletes_unreadable)
+                self.end_recovery(io_ids, entry, location, deletes_unreadable)
             }
             Job::Gc(agreed) => {
-                self.collect_garbage(tickets, entry, location, caller, agreed);
+                self.collect_garbage(io_ids, entry, location, caller, agreed);
                 JobWait::No
             }
             Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
@@ -664,7 +664,7 @@ impl Replica {
             Job::Fold(base) => self.commit_fold(entry, location, caller, *base),
             Job::DeleteIndexEntry(stale, indexes) => {
                 if is_idle {
-                    self.drop_stale_index_entry(tickets, entry, location, stale, &indexes);
+                    self.drop_stale_index_entry(io_ids, entry, location, stale, &indexes);
                 }
                 JobWait::No
             }
@@ -694,7 +694,7 @@ impl Replica {
 
     fn end_recovery(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         deletes_unreadable: bool,
@@ -705,7 +705,7 @@ impl Replica {
                     encode_record(&location.key, stored.record.version_set.clone(), false);
                 return JobWait::ForNextWrite;
             }
-            LocalRecord::Unreadable if deletes_unreadable => self.remove(tickets, entry, location),
+            LocalRecord::Unreadable if deletes_unreadable => self.remove(io_ids, entry, location),
             LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }
         JobWait::ForPendingWrites

@@ -24,7 +24,7 @@ pub mod merkle_trie;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
-    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, Ticket, Unreadable, Write,
+    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, IoId, Unreadable, Write,
 };
 pub use scan::ScanBounds;
 

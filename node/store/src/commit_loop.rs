@@ -92,17 +92,17 @@ mod tests {
 
     use super::*;
     use crate::MemoryEngine;
-    use quorate_core::storage::{Table, Ticket, Write};
+    use quorate_core::storage::{Table, IoId, Write};
 
-    fn put(ticket: u64) -> Command {
-        let key = Bytes::copy_from_slice(&ticket.to_be_bytes());
+    fn put(io_id: u64) -> Command {
+        let key = Bytes::copy_from_slice(&io_id.to_be_bytes());
         let write = Write::Put {
             table: Table::Objects,
             key,
             value: Bytes::new(),
         };
         Command::Write {
-            ticket: Ticket(ticket),
+            io_id: IoId(io_id),
             writes: vec![write],
         }
     }
@@ -112,8 +112,8 @@ mod tests {
         let durability = Durability::Interval { ms: 3_600_000 };
         let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let (sender, receiver) = sync_channel(9_000);
-        for ticket in 0..9_000 {
-            sender.send(vec![put(ticket)]).unwrap();
+        for io_id in 0..9_000 {
+            sender.send(vec![put(io_id)]).unwrap();
         }
         drop(sender);
         let mut groups = Vec::new();
@@ -122,8 +122,8 @@ mod tests {
             groups.iter().map(Vec::len).collect::<Vec<_>>(),
             [4_096, 4_096, 808]
         );
-        let tickets = groups.iter().flatten().map(|done| done.ticket().0);
-        assert!(tickets.eq(0..9_000));
+        let io_ids = groups.iter().flatten().map(|done| done.io_id().0);
+        assert!(io_ids.eq(0..9_000));
         assert_eq!(worker.engine().unsynced(), 0);
     }
 
@@ -132,8 +132,8 @@ mod tests {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let (sender, receiver) = sync_channel(9_000);
-        for ticket in 0..9_000 {
-            sender.send(vec![put(ticket)]).unwrap();
+        for io_id in 0..9_000 {
+            sender.send(vec![put(io_id)]).unwrap();
         }
         drop(sender);
         let mut failed = 0;

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use quorate_core::{
     model::versions::{Context, ApplyOutcome, Minter, OpId, RetryStatus, VersionWrite, coordinate},
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
+        BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
         format::{self, Record},
         pieces,
     },
@@ -243,28 +243,28 @@ fn a_worker_serves_a_group_of_commands(subject: &mut dyn EngineUnderTest) {
         },
         Durability::Sync,
     );
-    let read = |ticket| Command::Read {
+    let read = |io_id| Command::Read {
         background: false,
-        ticket: Ticket(ticket),
+        io_id: IoId(io_id),
         table: Table::Objects,
         key: bytes("key"),
     };
-    let write = |ticket, value| Command::Write {
-        ticket: Ticket(ticket),
+    let write = |io_id, value| Command::Write {
+        io_id: IoId(io_id),
         writes: vec![put(Table::Objects, "key", value)],
     };
     let done = worker.execute([write(1, "a"), read(2), write(3, "b")]);
     let expected = [
         Completion::Written {
-            ticket: Ticket(1),
+            io_id: IoId(1),
             durable: true,
         },
         Completion::Read {
-            ticket: Ticket(2),
+            io_id: IoId(2),
             value: Ok(Some(bytes("b"))),
         },
         Completion::Written {
-            ticket: Ticket(3),
+            io_id: IoId(3),
             durable: true,
         },
     ];

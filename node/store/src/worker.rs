@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, Ticket, Write};
+use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, IoId, Write};
 
 use crate::engine::{ScanBounds, CommitError, Engine, Persist};
 
@@ -49,10 +49,10 @@ pub struct CommitWorker<E> {
 /// A command of the current group commit that has no `Completion` yet.
 enum PendingCommand {
     /// A write command, with the index range of its changes in the group's batch.
-    Write(Ticket, Range<usize>),
-    Read(Ticket, Table, Bytes),
-    ReadMany(Ticket, Vec<(Table, Bytes)>),
-    Scan(Ticket, Table, ScanBounds),
+    Write(IoId, Range<usize>),
+    Read(IoId, Table, Bytes),
+    ReadMany(IoId, Vec<(Table, Bytes)>),
+    Scan(IoId, Table, ScanBounds),
 }
 
 impl<E: Engine> CommitWorker<E> {
@@ -102,20 +102,20 @@ impl<E: Engine> CommitWorker<E> {
         let mut pending = Vec::with_capacity(group.size_hint().0);
         for command in group {
             pending.push(match command {
-                Command::Write { ticket, writes } => {
+                Command::Write { io_id, writes } => {
                     let first = self.batch.len();
                     self.batch.extend(writes);
-                    PendingCommand::Write(ticket, first..self.batch.len())
+                    PendingCommand::Write(io_id, first..self.batch.len())
                 }
                 Command::Read {
-                    ticket, table, key, ..
-                } => PendingCommand::Read(ticket, table, key),
-                Command::ReadMany { ticket, keys, .. } => PendingCommand::ReadMany(ticket, keys),
+                    io_id, table, key, ..
+                } => PendingCommand::Read(io_id, table, key),
+                Command::ReadMany { io_id, keys, .. } => PendingCommand::ReadMany(io_id, keys),
                 Command::Scan {
-                    ticket,
+                    io_id,
                     table,
                     bounds,
-                } => PendingCommand::Scan(ticket, table, bounds),
+                } => PendingCommand::Scan(io_id, table, bounds),
             });
         }
         assert!(pending.len() <= GROUP_COMMANDS_MAX, "a group is bounded");
@@ -197,36 +197,36 @@ impl<E: Engine> CommitWorker<E> {
         persist: Persist,
     ) -> Completion {
         if let Err(CommitError::Failed(reason)) = outcome {
-            let (PendingCommand::Write(ticket, _)
-            | PendingCommand::Read(ticket, ..)
-            | PendingCommand::ReadMany(ticket, _)
-            | PendingCommand::Scan(ticket, ..)) = pending;
+            let (PendingCommand::Write(io_id, _)
+            | PendingCommand::Read(io_id, ..)
+            | PendingCommand::ReadMany(io_id, _)
+            | PendingCommand::Scan(io_id, ..)) = pending;
             return Completion::Failed {
-                ticket,
+                io_id,
                 reason: reason.clone(),
             };
         }
         match pending {
-            PendingCommand::Write(ticket, _) if outcome.is_err() => Completion::DiskFull { ticket },
-            PendingCommand::Write(ticket, _) => Completion::Written {
-                ticket,
+            PendingCommand::Write(io_id, _) if outcome.is_err() => Completion::DiskFull { io_id },
+            PendingCommand::Write(io_id, _) => Completion::Written {
+                io_id,
                 durable: persist == Persist::Now,
             },
-            PendingCommand::Read(ticket, table, key) => Completion::Read {
-                ticket,
+            PendingCommand::Read(io_id, table, key) => Completion::Read {
+                io_id,
                 value: self.engine.get(table, &key),
             },
-            PendingCommand::ReadMany(ticket, keys) => {
-                Completion::read_many(ticket, &keys, |table, key| self.engine.get(table, key))
+            PendingCommand::ReadMany(io_id, keys) => {
+                Completion::read_many(io_id, &keys, |table, key| self.engine.get(table, key))
             }
-            PendingCommand::Scan(ticket, table, bounds) => match self.engine.scan(table, &bounds) {
+            PendingCommand::Scan(io_id, table, bounds) => match self.engine.scan(table, &bounds) {
                 Ok(page) => Completion::Scanned {
-                    ticket,
+                    io_id,
                     items: Ok(page.items),
                     more: page.more,
                 },
                 Err(corruption) => Completion::Scanned {
-                    ticket,
+                    io_id,
                     items: Err(corruption),
                     more: false,
                 },
@@ -242,10 +242,10 @@ mod tests {
 
     const KEY: Bytes = Bytes::from_static(b"key");
 
-    fn put(ticket: u64, table: Table, value: &'static [u8]) -> Command {
+    fn put(io_id: u64, table: Table, value: &'static [u8]) -> Command {
         let value = Bytes::from_static(value);
         Command::Write {
-            ticket: Ticket(ticket),
+            io_id: IoId(io_id),
             writes: vec![Write::Put {
                 table,
                 key: KEY,
@@ -254,9 +254,9 @@ mod tests {
         }
     }
 
-    fn read(ticket: u64) -> Command {
+    fn read(io_id: u64) -> Command {
         Command::Read {
-            ticket: Ticket(ticket),
+            io_id: IoId(io_id),
             table: Table::Objects,
             key: KEY,
             background: false,
@@ -272,8 +272,8 @@ mod tests {
             read(3),
             put(4, Table::Meta, b""),
         ]);
-        let tickets: Vec<u64> = completions.iter().map(|done| done.ticket().0).collect();
-        assert_eq!(tickets, [1, 2, 3, 4]);
+        let io_ids: Vec<u64> = completions.iter().map(|done| done.io_id().0).collect();
+        assert_eq!(io_ids, [1, 2, 3, 4]);
         assert_eq!(worker.engine().unsynced(), 0);
     }
 
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(
             object,
             [Completion::Written {
-                ticket: Ticket(1),
+                io_id: IoId(1),
                 durable: false
             }]
         );
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(
             metadata,
             [Completion::Written {
-                ticket: Ticket(2),
+                io_id: IoId(2),
                 durable: true
             }]
         );
@@ -331,9 +331,9 @@ mod tests {
         assert_eq!(
             done,
             [
-                Completion::DiskFull { ticket: Ticket(2) },
+                Completion::DiskFull { io_id: IoId(2) },
                 Completion::Read {
-                    ticket: Ticket(3),
+                    io_id: IoId(3),
                     value
                 }
             ]
@@ -343,7 +343,7 @@ mod tests {
         assert_eq!(
             done,
             [Completion::Written {
-                ticket: Ticket(4),
+                io_id: IoId(4),
                 durable: true
             }]
         );

@@ -29,7 +29,7 @@ use quorate_wire::{ErrorBody, Limit};
 use crate::{
     effect::api::Moment,
     model::versions::Stamp,
-    storage::{Table, Ticket, Unreadable, Write, metadata},
+    storage::{Table, IoId, Unreadable, Write, metadata},
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
@@ -59,7 +59,7 @@ const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
 #[derive(Debug)]
 enum TimestampBound {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
-    Unread(Option<Ticket>),
+    Unread(Option<IoId>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
@@ -69,7 +69,7 @@ enum TimestampBound {
 
 #[derive(Debug)]
 struct BoundWrite {
-    ticket: Ticket,
+    io_id: IoId,
     ms: u64,
 }
 
@@ -370,19 +370,19 @@ impl HybridClock {
     }
 
     /// Records the ticket (id) of the store command that reads the saved upper bound on timestamps.
-    pub(crate) fn begin_bound_read(&mut self, ticket: Ticket) {
-        self.bound = TimestampBound::Unread(Some(ticket));
+    pub(crate) fn begin_bound_read(&mut self, io_id: IoId) {
+        self.bound = TimestampBound::Unread(Some(io_id));
     }
 
-    /// Takes the bound on timestamps that the store has read. False if `ticket` belongs to another
+    /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
     /// store command. An unreadable bound is assumed to be `BOUND_AHEAD_MS` ahead of the time.
     pub(crate) fn on_bound_read(
         &mut self,
-        ticket: Ticket,
+        io_id: IoId,
         value: &Result<Option<Bytes>, Unreadable>,
         now: Moment,
     ) -> bool {
-        if !matches!(self.bound, TimestampBound::Unread(Some(reading)) if reading == ticket) {
+        if !matches!(self.bound, TimestampBound::Unread(Some(reading)) if reading == io_id) {
             return false;
         }
         let ms = match value {
@@ -397,7 +397,7 @@ impl HybridClock {
     }
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
-    pub(crate) fn extend_stamp_bound(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
+    pub(crate) fn extend_stamp_bound(&mut self, now: Moment, io_id: IoId) -> Option<Write> {
         let time = self.estimated_time_ms(now);
         let issued_ms = self.last_timestamp.ms();
         let TimestampBound::Known { ms, writing } = &mut self.bound else {
@@ -409,7 +409,7 @@ impl HybridClock {
         }
         let least = issued_ms.saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
         let ms = time.saturating_add(BOUND_AHEAD_MS).max(least);
-        *writing = Some(BoundWrite { ticket, ms });
+        *writing = Some(BoundWrite { io_id, ms });
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_BOUND_KEY),
@@ -418,12 +418,12 @@ impl HybridClock {
     }
 
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
-    /// disk was full. Returns false if `ticket` belongs to another store command.
-    pub(crate) fn on_bound_written(&mut self, ticket: Ticket, stored: bool) -> bool {
+    /// disk was full. Returns false if `io_id` belongs to another store command.
+    pub(crate) fn on_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
         let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return false;
         };
-        let Some(done) = writing.take_if(|writing| writing.ticket == ticket) else {
+        let Some(done) = writing.take_if(|writing| writing.io_id == io_id) else {
             return false;
         };
         if stored {
@@ -487,14 +487,14 @@ mod tests {
         let now = at(0, START_MS);
         clock.record_peer_clock(peer(2), START_MS, now);
         clock.record_peer_clock(peer(3), START_MS, now);
-        clock.begin_bound_read(Ticket(1));
-        assert!(clock.on_bound_read(Ticket(1), &Ok(None), now));
-        assert!(clock.extend_stamp_bound(now, Ticket(2)).is_some());
+        clock.begin_bound_read(IoId(1));
+        assert!(clock.on_bound_read(IoId(1), &Ok(None), now));
+        assert!(clock.extend_stamp_bound(now, IoId(2)).is_some());
         assert!(
-            clock.extend_stamp_bound(now, Ticket(3)).is_none(),
+            clock.extend_stamp_bound(now, IoId(3)).is_none(),
             "one at a time"
         );
-        assert!(clock.on_bound_written(Ticket(2), true));
+        assert!(clock.on_bound_written(IoId(2), true));
         clock
     }
 
@@ -629,7 +629,7 @@ mod tests {
         let mut first = clock();
         let stamp = first.next_stamp(at(900, START_MS + 900)).unwrap();
         let write = first
-            .extend_stamp_bound(at(3_000, START_MS + 3_000), Ticket(4))
+            .extend_stamp_bound(at(3_000, START_MS + 3_000), IoId(4))
             .unwrap();
         let Write::Put { value, .. } = write else {
             unreachable!("a bound is put")
@@ -641,8 +641,8 @@ mod tests {
             Err(Limit::StampLease),
             "nothing is known yet"
         );
-        second.begin_bound_read(Ticket(1));
-        second.on_bound_read(Ticket(1), &Ok(Some(value)), now);
+        second.begin_bound_read(IoId(1));
+        second.on_bound_read(IoId(1), &Ok(Some(value)), now);
         assert_eq!(
             second.next_stamp(now),
             Err(Limit::ClockSkew),
@@ -654,8 +654,8 @@ mod tests {
             Err(Limit::StampLease),
             "all of them may be used"
         );
-        second.extend_stamp_bound(now, Ticket(2)).unwrap();
-        assert!(second.on_bound_written(Ticket(2), true));
+        second.extend_stamp_bound(now, IoId(2)).unwrap();
+        assert!(second.on_bound_written(IoId(2), true));
         assert!(stamp < second.next_stamp(now).unwrap());
     }
 
@@ -666,8 +666,8 @@ mod tests {
         for id in [2, 3] {
             clock.record_peer_clock(peer(id), now.wall_ms, now);
         }
-        let write = clock.extend_stamp_bound(now, Ticket(7)).unwrap();
-        assert!(clock.on_bound_written(Ticket(7), true));
+        let write = clock.extend_stamp_bound(now, IoId(7)).unwrap();
+        assert!(clock.on_bound_written(IoId(7), true));
         assert!(START_MS + HOUR_MS <= clock.next_stamp(now).unwrap().ms());
         write
     }
@@ -701,8 +701,8 @@ mod tests {
         };
         let mut second = HybridClock::new();
         let now = at(0, START_MS + 9_000);
-        second.begin_bound_read(Ticket(1));
-        second.on_bound_read(Ticket(1), &Ok(Some(value)), now);
+        second.begin_bound_read(IoId(1));
+        second.on_bound_read(IoId(1), &Ok(Some(value)), now);
         second.record_peer_clock(peer(2), START_MS - HOUR_MS, now);
         assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
         second.record_peer_clock(peer(3), now.wall_ms, now);
@@ -716,12 +716,12 @@ mod tests {
         for start in 0..100 {
             let now = at(0, START_MS + start * 1_000);
             let mut clock = HybridClock::new();
-            clock.begin_bound_read(Ticket(1));
-            assert!(clock.on_bound_read(Ticket(1), &Ok(stored), now));
-            let Some(Write::Put { value, .. }) = clock.extend_stamp_bound(now, Ticket(2)) else {
+            clock.begin_bound_read(IoId(1));
+            assert!(clock.on_bound_read(IoId(1), &Ok(stored), now));
+            let Some(Write::Put { value, .. }) = clock.extend_stamp_bound(now, IoId(2)) else {
                 unreachable!("all stamps up to the bound may have been taken")
             };
-            assert!(clock.on_bound_written(Ticket(2), true));
+            assert!(clock.on_bound_written(IoId(2), true));
             let stamp = clock.next_stamp(now).unwrap();
             assert!(stamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
             stored = Some(value);
@@ -733,14 +733,14 @@ mod tests {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
         assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
-        clock.extend_stamp_bound(late, Ticket(5)).unwrap();
+        clock.extend_stamp_bound(late, IoId(5)).unwrap();
         assert!(
-            clock.on_bound_written(Ticket(5), false),
+            clock.on_bound_written(IoId(5), false),
             "refused by the disk"
         );
         assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
-        clock.extend_stamp_bound(late, Ticket(6)).unwrap();
-        assert!(clock.on_bound_written(Ticket(6), true));
+        clock.extend_stamp_bound(late, IoId(6)).unwrap();
+        assert!(clock.on_bound_written(IoId(6), true));
         assert!(clock.next_stamp(late).is_ok());
     }
 

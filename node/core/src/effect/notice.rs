@@ -12,7 +12,7 @@ use crate::{
     message::range::MissingRanges,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{JobResult, OpHandle, StoredRecord},
-    storage::{RecordKey, Ticket, Unreadable, Write, gap::RecordLoss},
+    storage::{RecordKey, IoId, Unreadable, Write, gap::RecordLoss},
 };
 
 /// The result of a read, for the operation that needs it.
@@ -38,7 +38,7 @@ pub(crate) enum Notice {
     Repaired(RepairOutcome),
     /// A page of this node's records that the operation has asked for.
     ScanPage {
-        ticket: Ticket,
+        io_id: IoId,
         records: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         /// True if the scan has stopped before the end of its range.
         more: bool,

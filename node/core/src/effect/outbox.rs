@@ -25,7 +25,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     replica::{JobResult, OpHandle, Rejection},
-    storage::{Command, Ticket, Write, gap::GapChange, identity::Identity},
+    storage::{Command, IoId, Write, gap::GapChange, identity::Identity},
 };
 
 /// Why a part of the node reads pages of the store.
@@ -121,9 +121,9 @@ pub(crate) struct Outbox {
     urgent_events: VecDeque<InternalEvent>,
     /// Completed local writes whose operations are notified once this node may acknowledge them.
     delayed_acks: Vec<(OpHandle, JobResult)>,
-    tickets: u64,
-    scan_purposes: BTreeMap<Ticket, ScanPurpose>,
-    continuations: BTreeMap<Ticket, Continuation>,
+    last_io_id: u64,
+    scan_purposes: BTreeMap<IoId, ScanPurpose>,
+    continuations: BTreeMap<IoId, Continuation>,
     next_op: u64,
     /// Sees the calls and replies that leave.
     pub(crate) activity: RequestTracker,
@@ -141,7 +141,7 @@ impl Outbox {
             internal_events: VecDeque::new(),
             urgent_events: VecDeque::new(),
             delayed_acks: Vec::new(),
-            tickets: 0,
+            last_io_id: 0,
             scan_purposes: BTreeMap::new(),
             continuations: BTreeMap::new(),
             next_op: first_op,
@@ -227,52 +227,52 @@ impl Outbox {
     }
 
     /// The counter from which store commands get their tickets, the ids that their completions repeat.
-    pub(crate) const fn ticket_counter(&mut self) -> &mut u64 {
-        &mut self.tickets
+    pub(crate) const fn io_id_counter(&mut self) -> &mut u64 {
+        &mut self.last_io_id
     }
 
     /// Returns the ticket (id) that the next store command will get, without allocating it.
-    pub(crate) const fn peek_ticket(&self) -> Ticket {
-        Ticket(self.tickets + 1)
+    pub(crate) const fn peek_io_id(&self) -> IoId {
+        IoId(self.last_io_id + 1)
     }
 
-    pub(crate) const fn new_ticket(&mut self) -> Ticket {
-        self.tickets += 1;
-        Ticket(self.tickets)
+    pub(crate) const fn new_io_id(&mut self) -> IoId {
+        self.last_io_id += 1;
+        IoId(self.last_io_id)
     }
 
     /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
     pub(crate) fn scan(&mut self, purpose: ScanPurpose, command: Command) {
-        if let Command::Scan { ticket, .. } | Command::ReadMany { ticket, .. } = &command {
-            self.scan_purposes.insert(*ticket, purpose);
+        if let Command::Scan { io_id, .. } | Command::ReadMany { io_id, .. } = &command {
+            self.scan_purposes.insert(*io_id, purpose);
         }
         self.push(Output::Store(command));
     }
 
     /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
     pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Continuation) {
-        let ticket = self.new_ticket();
-        self.push(Output::Store(Command::Write { ticket, writes }));
-        self.continuations.insert(ticket, then);
+        let io_id = self.new_io_id();
+        self.push(Output::Store(Command::Write { io_id, writes }));
+        self.continuations.insert(io_id, then);
     }
 
     /// Removes and returns the purpose of the completed store scan with this ticket.
-    pub(crate) fn take_scan_purpose(&mut self, ticket: Ticket) -> Option<ScanPurpose> {
-        self.scan_purposes.remove(&ticket)
+    pub(crate) fn take_scan_purpose(&mut self, io_id: IoId) -> Option<ScanPurpose> {
+        self.scan_purposes.remove(&io_id)
     }
 
-    /// True if a scan that was requested before the command `ticket` is still in progress.
-    pub(crate) fn is_scanning_since_before(&self, ticket: Ticket) -> bool {
-        self.scan_purposes.range(..ticket).next().is_some()
+    /// True if a scan that was requested before the command `io_id` is still in progress.
+    pub(crate) fn is_scanning_since_before(&self, io_id: IoId) -> bool {
+        self.scan_purposes.range(..io_id).next().is_some()
     }
 
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
-    pub(crate) fn take_continuation(&mut self, ticket: Ticket) -> Option<Continuation> {
-        let then = self.continuations.remove(&ticket)?;
+    pub(crate) fn take_continuation(&mut self, io_id: IoId) -> Option<Continuation> {
+        let then = self.continuations.remove(&io_id)?;
         // Otherwise an older identity, promise or configuration could be the one on disk.
         assert!(
-            self.continuations.range(..ticket).next().is_none(),
+            self.continuations.range(..io_id).next().is_none(),
             "writes complete in order"
         );
         Some(then)

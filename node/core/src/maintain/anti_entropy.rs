@@ -63,7 +63,7 @@ use crate::{
     },
     replica::{JobResult, Rejection, merkle_hash::RecordHasher},
     runtime::{context::Cx, resend::ResendTimer},
-    storage::{RecordKey, ScanResult, Ticket},
+    storage::{RecordKey, ScanResult, IoId},
 };
 
 /// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
@@ -447,17 +447,17 @@ impl AntiEntropy {
         cx: &mut Cx<'_>,
         expiry: &mut Expiry,
         recovering: usize,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
     ) {
-        if self.bucket_deleter.is_waiting_for(ticket) {
+        if self.bucket_deleter.is_waiting_for(io_id) {
             return self
                 .bucket_deleter
                 .on_page_scanned(cx, &mut self.forest, items, more);
         }
-        if self.forest.is_waiting_for(ticket) {
-            return self.on_tree_scan_page(cx, expiry, recovering, ticket, items, more);
+        if self.forest.is_waiting_for(io_id) {
+            return self.on_tree_scan_page(cx, expiry, recovering, io_id, items, more);
         }
         let mut trees = TreeContext {
             forest: &mut self.forest,
@@ -465,7 +465,7 @@ impl AntiEntropy {
             shared_ranges: &self.shared_ranges,
         };
         for (task, response) in &mut self.responses {
-            match response.on_page_scanned(cx, &mut trees, ticket, items, more) {
+            match response.on_page_scanned(cx, &mut trees, io_id, items, more) {
                 None => {}
                 Some(false) => return,
                 Some(true) => {
@@ -481,7 +481,7 @@ impl AntiEntropy {
         }
         let mut found = None;
         for (id, session) in &mut self.sessions {
-            if session.on_page_scanned(cx, &mut trees, ticket, items, more) {
+            if session.on_page_scanned(cx, &mut trees, io_id, items, more) {
                 found = Some(*id);
                 break;
             }

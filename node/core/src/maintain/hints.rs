@@ -222,10 +222,10 @@ impl HintedHandoff {
         if self.is_scanning {
             return;
         }
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         self.is_scanning = true;
         let command = Command::Scan {
-            ticket,
+            io_id,
             table: Table::Hints,
             bounds: ScanBounds::new(self.next_scan_key.clone(), Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
         };

@@ -40,7 +40,7 @@ use crate::{
     model::format_gate::TRANSFER_STALLS,
     replica::{OpHandle, Replica},
     runtime::{context::Cx, governor::Governor, operation::Operations},
-    storage::{Ticket, Unreadable, identity::Identity, ring::StoredRing},
+    storage::{IoId, Unreadable, identity::Identity, ring::StoredRing},
 };
 
 /// The data that this node has yet to pull or to hand over.
@@ -159,12 +159,12 @@ impl Rebalancer {
     pub(crate) fn on_cleanup_page(
         &mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
         if let Some(cleanup) = &mut self.cleanup {
-            cleanup.on_page_scanned(cx, ticket, page, more);
+            cleanup.on_page_scanned(cx, io_id, page, more);
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
     runtime::context::SharedState,
     serve::range::{kinds::PageSources, server::send_digest},
     storage::{
-        Completion, Ticket, Unreadable,
+        Completion, IoId, Unreadable,
         gap::{Gap, GapChange, RecordLoss},
     },
 };
@@ -26,38 +26,38 @@ use crate::{
 impl Components {
     pub(super) fn handle_completion(&mut self, shared: &mut SharedState, completion: Completion) {
         match completion {
-            Completion::Read { ticket, value } => {
+            Completion::Read { io_id, value } => {
                 if shared
                     .clock
-                    .on_bound_read(ticket, &value, shared.cluster.now)
+                    .on_bound_read(io_id, &value, shared.cluster.now)
                 {
                     shared.cx().renew_stamp_lease();
                 } else {
                     shared
                         .replica
-                        .handle_read(shared.out.ticket_counter(), ticket, [value]);
+                        .handle_read(shared.out.io_id_counter(), io_id, [value]);
                 }
             }
-            Completion::ReadMany { ticket, values } => {
-                if let Some(ScanPurpose::ExistingRecords(handle)) = shared.out.take_scan_purpose(ticket) {
+            Completion::ReadMany { io_id, values } => {
+                if let Some(ScanPurpose::ExistingRecords(handle)) = shared.out.take_scan_purpose(io_id) {
                     return shared.out.notify(handle, Notice::Records(values));
                 }
                 shared
                     .replica
-                    .handle_read(shared.out.ticket_counter(), ticket, values);
+                    .handle_read(shared.out.io_id_counter(), io_id, values);
             }
-            Completion::Written { ticket, durable } => match shared.out.take_continuation(ticket) {
-                Some(continuation) => self.run_continuation(shared, ticket, continuation),
+            Completion::Written { io_id, durable } => match shared.out.take_continuation(io_id) {
+                Some(continuation) => self.run_continuation(shared, io_id, continuation),
                 None => shared
                     .replica
-                    .handle_written(shared.out.ticket_counter(), ticket, durable),
+                    .handle_written(shared.out.io_id_counter(), io_id, durable),
             },
-            Completion::DiskFull { ticket } => self.on_write_rejected(shared, ticket),
+            Completion::DiskFull { io_id } => self.on_write_rejected(shared, io_id),
             Completion::Scanned {
-                ticket,
+                io_id,
                 items,
                 more,
-            } => self.route_page(shared, ticket, items, more),
+            } => self.route_page(shared, io_id, items, more),
             Completion::Failed { reason, .. } => {
                 self.store_failed = true;
                 shared.out.event(Event::StoreFailed { reason });
@@ -66,7 +66,7 @@ impl Components {
     }
 
     /// Runs the action that has waited for a write of the node's own state to become durable.
-    fn run_continuation(&mut self, shared: &mut SharedState, ticket: Ticket, continuation: Continuation) {
+    fn run_continuation(&mut self, shared: &mut SharedState, io_id: IoId, continuation: Continuation) {
         let cx = &mut shared.cx();
         match continuation {
             Continuation::Send(to, message) => cx.out.send(to, TrafficClass::Control, *message),
@@ -104,20 +104,20 @@ impl Components {
                 self.directory.on_quarantined_dropped(cx, to, id, count);
             }
             Continuation::Stamps => {
-                shared.clock.on_bound_written(ticket, true);
+                shared.clock.on_bound_written(io_id, true);
             }
             Continuation::Gaps(change) => self.on_gaps_stored(shared, change),
-            Continuation::DerivedTable => self.derived_tables().on_batch_written(cx, ticket),
+            Continuation::DerivedTable => self.derived_tables().on_batch_written(cx, io_id),
             Continuation::Nothing => {}
         }
     }
 
     /// Handles a write that a full disk has refused. Nothing of it was applied.
-    fn on_write_rejected(&mut self, shared: &mut SharedState, ticket: Ticket) {
+    fn on_write_rejected(&mut self, shared: &mut SharedState, io_id: IoId) {
         shared.out.event(Event::Rejected {
             limit: Limit::DiskFull,
         });
-        let continuation = shared.out.take_continuation(ticket);
+        let continuation = shared.out.take_continuation(io_id);
         let cx = &mut shared.cx();
         match continuation {
             Some(Continuation::Identity(identity)) => {
@@ -128,17 +128,17 @@ impl Components {
             }
             Some(Continuation::LeftRingCleared(left)) => restore_left_ring_flag(cx, left),
             Some(Continuation::Stamps) => {
-                shared.clock.on_bound_written(ticket, false);
+                shared.clock.on_bound_written(io_id, false);
             }
-            Some(Continuation::DerivedTable) => self.derived_tables().on_batch_rejected(cx, ticket),
+            Some(Continuation::DerivedTable) => self.derived_tables().on_batch_rejected(cx, io_id),
             Some(_) => {}
             None => {
-                for _ in cx.replica.record_writes(ticket) {
+                for _ in cx.replica.record_writes(io_id) {
                     self.derived_tables().on_write_finished(cx, None);
                 }
                 shared
                     .replica
-                    .on_disk_full(shared.out.ticket_counter(), ticket);
+                    .on_disk_full(shared.out.io_id_counter(), io_id);
             }
         }
     }
@@ -147,11 +147,11 @@ impl Components {
     fn route_page(
         &mut self,
         shared: &mut SharedState,
-        ticket: Ticket,
+        io_id: IoId,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let purpose = shared.out.take_scan_purpose(ticket);
+        let purpose = shared.out.take_scan_purpose(io_id);
         let cx = &mut shared.cx();
         match purpose {
             Some(ScanPurpose::Hints) => {
@@ -164,7 +164,7 @@ impl Components {
                     cx,
                     &mut self.expiry,
                     recovering,
-                    ticket,
+                    io_id,
                     &page,
                     more,
                 );
@@ -174,26 +174,26 @@ impl Components {
                     indexes: &self.indexes,
                     logs: &self.feed_logs,
                 };
-                self.range_server.on_scan_result(cx, sources, ticket, &page, more);
+                self.range_server.on_scan_result(cx, sources, io_id, &page, more);
             }
-            Some(ScanPurpose::DerivedTable) => self.derived_tables().on_page_scanned(cx, ticket, &page, more),
+            Some(ScanPurpose::DerivedTable) => self.derived_tables().on_page_scanned(cx, io_id, &page, more),
             Some(ScanPurpose::ExistingRecords(handle)) => {
                 self.operations.deliver_notice(
                     cx,
                     handle,
                     Notice::ScanPage {
-                        ticket,
+                        io_id,
                         records: page,
                         more,
                     },
                 );
             }
             Some(ScanPurpose::Cleanup) => {
-                self.rebalance.on_cleanup_page(cx, ticket, page, more);
+                self.rebalance.on_cleanup_page(cx, io_id, page, more);
                 self.drive_cleanup(cx);
             }
-            Some(ScanPurpose::Quarantine) => self.directory.on_quarantine_page(cx, ticket, page, more),
-            Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, ticket, page, more),
+            Some(ScanPurpose::Quarantine) => self.directory.on_quarantine_page(cx, io_id, page, more),
+            Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, io_id, page, more),
             None => {}
         }
     }
@@ -221,7 +221,7 @@ impl Components {
                 shared.replica.non_voting_gaps.push(gap);
                 // Once is enough for all gaps of one report.
                 if shared.cluster.gaps.len() == known + 1 {
-                    shared.replica.on_gap_opened(shared.out.ticket_counter());
+                    shared.replica.on_gap_opened(shared.out.io_id_counter());
                 }
                 self.derived_tables().invalidate(&shared.cx(), RecordLoss::Gap(gap));
                 self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));

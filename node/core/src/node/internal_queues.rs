@@ -50,9 +50,9 @@ impl Components {
                 self.on_record_changed(shared, &change);
             }
             while let Some(mut command) = shared.replica.poll_command() {
-                if let Command::Write { ticket, writes } = &mut command {
+                if let Command::Write { io_id, writes } = &mut command {
                     self.derived_tables()
-                        .add_rows_to_batch(&mut shared.cx(), *ticket, writes);
+                        .add_rows_to_batch(&mut shared.cx(), *io_id, writes);
                 }
                 shared.out.push(Output::Store(command));
             }

@@ -16,7 +16,7 @@ impl Replica {
     /// lacking writes, and is still in the state that all owners agreed on.
     pub(super) fn collect_garbage(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
@@ -49,7 +49,7 @@ impl Replica {
         };
         let result = JobResult::GcStarted(stored);
         self.job_results.push_back((caller, location.clone(), result));
-        self.store_latest_state(tickets, entry, location, None, [(caller, None)].into());
+        self.store_latest_state(io_ids, entry, location, None, [(caller, None)].into());
     }
 
     fn reject_gc(&mut self, location: &Location, caller: Caller) {

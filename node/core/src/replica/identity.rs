@@ -11,7 +11,7 @@ use super::{
     Replica,
     corruption::CorruptionTracker,
     hint_index::HintIndex,
-    job::{WritePurpose, next_ticket},
+    job::{WritePurpose, next_io_id},
 };
 use crate::{
     model::{
@@ -104,7 +104,7 @@ impl Replica {
     }
 
     /// Reserves more actor epochs on disk before the reserved ones run out.
-    pub(super) fn extend_epoch_lease(&mut self, tickets: &mut u64) {
+    pub(super) fn extend_epoch_lease(&mut self, io_ids: &mut u64) {
         if self.is_extending_lease {
             return;
         }
@@ -112,18 +112,18 @@ impl Replica {
             return;
         };
         self.is_extending_lease = true;
-        let ticket = next_ticket(tickets);
+        let io_id = next_io_id(io_ids);
         let uuid = self.identity.uuid;
         let identity = Identity {
             lease_end: end,
             ..self.identity
         };
         self.commands.push_back(Command::Write {
-            ticket,
+            io_id,
             writes: vec![identity.to_write()],
         });
         self.slice.close_batch();
-        self.tickets.insert(ticket, WritePurpose::EpochLease { uuid, end });
+        self.pending_writes.insert(io_id, WritePurpose::EpochLease { uuid, end });
     }
 
     pub(super) fn on_epoch_lease_stored(&mut self, uuid: NodeUuid, end: u64) {

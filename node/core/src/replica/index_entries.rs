@@ -73,7 +73,7 @@ impl Replica {
     /// Deletes an entry that looks stale, unless this replica's own record has its term.
     pub(super) fn drop_stale_index_entry(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         stale: Bytes,
@@ -82,7 +82,7 @@ impl Replica {
         let needed = entry.latest.index_entries(&location.key, indexes, None);
         if !entry.latest.is_suspect() && !needed.contains(&stale) {
             self.store_latest_state(
-                tickets,
+                io_ids,
                 entry,
                 location,
                 Some(index::delete(stale)),

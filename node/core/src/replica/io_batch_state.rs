@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use crate::{replica::location::Location, storage::Ticket};
+use crate::{replica::location::Location, storage::IoId};
 
 /// The store commands that the current slice is filling.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Load {
 /// The replica's latest write, while more records may join it.
 #[derive(Debug)]
 pub(super) struct OpenBatch {
-    pub(super) ticket: Ticket,
+    pub(super) io_id: IoId,
     /// The command's position among those that have not left the replica.
     pub(super) position: usize,
     pub(super) kind: WriteKind,

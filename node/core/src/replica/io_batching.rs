@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    job::{ActiveKey, WritePurpose, next_ticket},
+    job::{ActiveKey, WritePurpose, next_io_id},
     location::Location,
     io_batch_state::{OpenBatch, WriteKind},
 };
-use crate::storage::{Command, Ticket, Unreadable, Write};
+use crate::storage::{Command, IoId, Unreadable, Write};
 
 /// A batch takes no further record once it has this many bytes. Clients' writes wait behind it.
 const BATCH_BYTES: usize = 2 << 20;
@@ -24,7 +24,7 @@ impl Replica {
     }
 
     /// Ends a slice, and reads the keys that it needs.
-    pub(crate) fn end_slice(&mut self, tickets: &mut u64) {
+    pub(crate) fn end_slice(&mut self, io_ids: &mut u64) {
         self.slice.nesting_depth -= 1;
         if self.slice.nesting_depth > 0 {
             return;
@@ -34,14 +34,14 @@ impl Replica {
             return;
         }
         let load = std::mem::take(&mut self.slice.load);
-        let ticket = next_ticket(tickets);
+        let io_id = next_io_id(io_ids);
         let background = !load.is_urgent;
         let place = |location: &Location| (location.table(), location.store_key());
         self.commands.push_back(match &load.locations[..] {
             [only] => {
                 let (table, key) = place(only);
                 Command::Read {
-                    ticket,
+                    io_id,
                     table,
                     key,
                     background,
@@ -50,93 +50,93 @@ impl Replica {
             all => {
                 let keys = all.iter().map(place).collect();
                 Command::ReadMany {
-                    ticket,
+                    io_id,
                     keys,
                     background,
                 }
             }
         });
-        self.loads.insert(ticket, load);
+        self.loads.insert(io_id, load);
     }
 
     pub(crate) fn poll_command(&mut self) -> Option<Command> {
         assert_eq!(self.slice.nesting_depth, 0, "a command leaves after its slice");
         let command = self.commands.pop_front()?;
-        if let Some(WritePurpose::Records { records, .. }) = self.tickets.get_mut(&command.ticket()) {
+        if let Some(WritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&command.io_id()) {
             // The records of a Merkle leaf must be adjacent.
             records.sort_unstable();
         }
         Some(command)
     }
 
-    pub(super) fn load_key(&mut self, tickets: &mut u64, location: Location, background: bool) {
+    pub(super) fn load_key(&mut self, io_ids: &mut u64, location: Location, background: bool) {
         self.begin_slice();
         self.slice.load.locations.push(location);
         self.slice.load.is_urgent |= !background;
-        self.end_slice(tickets);
+        self.end_slice(io_ids);
     }
 
     /// Handles a read that the store has completed. Keys beyond the end of `values` are read again, and so
     /// are all keys if the store has lost records meanwhile.
     pub(crate) fn handle_read(
         &mut self,
-        tickets: &mut u64,
-        ticket: Ticket,
+        io_ids: &mut u64,
+        io_id: IoId,
         values: impl IntoIterator<Item = Result<Option<Bytes>, Unreadable>>,
     ) {
-        let Some(load) = self.loads.remove(&ticket) else {
+        let Some(load) = self.loads.remove(&io_id) else {
             return;
         };
         let mut values = values.into_iter();
         self.begin_slice();
         for location in load.locations {
-            match values.next().filter(|_| self.last_io_before_gap < ticket) {
-                Some(value) => self.on_key_loaded(tickets, location, value),
-                None => self.load_key(tickets, location, !load.is_urgent),
+            match values.next().filter(|_| self.last_io_before_gap < io_id) {
+                Some(value) => self.on_key_loaded(io_ids, location, value),
+                None => self.load_key(io_ids, location, !load.is_urgent),
             }
         }
-        self.end_slice(tickets);
+        self.end_slice(io_ids);
     }
 
     /// Adds the writes of a record to the open batch, or to a new one. Returns the batch's ticket.
     pub(super) fn add_to_batch(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &ActiveKey,
         (location, bytes): (Location, usize),
         kind: WriteKind,
         writes: Vec<Write>,
-    ) -> Ticket {
+    ) -> IoId {
         if let Some(open) = &mut self.slice.batch
             && open.kind == kind
             && open.bytes < BATCH_BYTES
             // The derived tables expect a key once in a batch.
-            && entry.writes.last().is_none_or(|last| last.ticket != open.ticket)
+            && entry.writes.last().is_none_or(|last| last.io_id != open.io_id)
             && let Some(Command::Write { writes: batch, .. }) = self.commands.get_mut(open.position)
-            && let Some(WritePurpose::Records { records, .. }) = self.tickets.get_mut(&open.ticket)
+            && let Some(WritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&open.io_id)
         {
             open.bytes += bytes;
             batch.extend(writes);
             records.push((location, bytes));
-            return open.ticket;
+            return open.io_id;
         }
-        let ticket = next_ticket(tickets);
+        let io_id = next_io_id(io_ids);
         let position = self.commands.len();
         self.slice.batch = (self.slice.nesting_depth > 0).then_some(OpenBatch {
-            ticket,
+            io_id,
             position,
             kind,
             bytes,
         });
-        self.commands.push_back(Command::Write { ticket, writes });
+        self.commands.push_back(Command::Write { io_id, writes });
         let records = [(location, bytes)].into();
-        self.tickets.insert(
-            ticket,
+        self.pending_writes.insert(
+            io_id,
             WritePurpose::Records {
                 records,
                 derived_bytes: 0,
             },
         );
-        ticket
+        io_id
     }
 }

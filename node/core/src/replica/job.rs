@@ -27,7 +27,7 @@ use crate::{
             strong::Round,
         },
     },
-    storage::{RecordKey, Ticket, format::Record, pieces},
+    storage::{RecordKey, IoId, format::Record, pieces},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -335,7 +335,7 @@ pub(crate) enum JobResult {
 /// A write of a record that the store has not completed.
 #[derive(Debug)]
 pub(crate) struct WriteInFlight {
-    pub(crate) ticket: Ticket,
+    pub(crate) io_id: IoId,
     pub(crate) state: LocalRecord,
     pub(crate) callers: Callers,
 }
@@ -481,9 +481,9 @@ pub(crate) enum JobWait {
     ForVote(AcceptorVote, bool),
 }
 
-pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
-    *tickets += 1;
-    Ticket(*tickets)
+pub(crate) fn next_io_id(io_ids: &mut u64) -> IoId {
+    *io_ids += 1;
+    IoId(*io_ids)
 }
 
 /// A garbage collection of one record that all owners have agreed on: the digest of the agreed state,

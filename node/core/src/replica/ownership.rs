@@ -78,7 +78,7 @@ impl Replica {
     /// Deletes the record if its durable state is still `record`.
     pub(super) fn drop_record(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
@@ -89,13 +89,13 @@ impl Replica {
                 .fallback_shards
                 .keep_delivered_hint(&location.key, hint, record.len());
         }
-        self.delete_if_unchanged(tickets, entry, location, caller, record, None);
+        self.delete_if_unchanged(io_ids, entry, location, caller, record, None);
     }
 
     /// Sets the record aside for an operator (quarantines it), if its durable bytes still equal `record`.
     pub(super) fn quarantine(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
@@ -112,23 +112,23 @@ impl Replica {
             key: quarantined.store_key(),
             value: quarantine::encode_value(QuarantineReason::OutOfRing, record),
         };
-        self.delete_if_unchanged(tickets, entry, location, caller, record, Some(put));
+        self.delete_if_unchanged(io_ids, entry, location, caller, record, Some(put));
     }
 
     /// Deletes the record, whatever its state.
-    pub(super) fn remove(&mut self, tickets: &mut u64, entry: &mut ActiveKey, location: &Location) {
+    pub(super) fn remove(&mut self, io_ids: &mut u64, entry: &mut ActiveKey, location: &Location) {
         if matches!(entry.latest, LocalRecord::Absent) {
             return;
         }
         entry.latest = LocalRecord::Absent;
-        self.store_latest_state(tickets, entry, location, None, <_>::default());
+        self.store_latest_state(io_ids, entry, location, None, <_>::default());
     }
 
     /// Deletes a record, in one batch with the write `extra`. Does so only if the record's durable bytes
     /// still equal `record`, or if both are unreadable.
     fn delete_if_unchanged(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
@@ -149,7 +149,7 @@ impl Replica {
             return self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
         }
         entry.latest = LocalRecord::Absent;
-        self.store_latest_state(tickets, entry, location, extra, [(caller, None)].into());
+        self.store_latest_state(io_ids, entry, location, extra, [(caller, None)].into());
     }
 }
 

@@ -24,7 +24,7 @@ impl Replica {
     pub(super) fn submit_to_active(
         &mut self,
         limits: &Limits,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         location: Location,
         mut entry: Box<ActiveKey>,
         caller: Caller,
@@ -42,7 +42,7 @@ impl Replica {
                 self.job_results.push_back((caller, location.clone(), result));
             }
             // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
-            _ => return self.run_jobs(tickets, location, entry, Some((caller, job))),
+            _ => return self.run_jobs(io_ids, location, entry, Some((caller, job))),
         }
         self.active_keys.insert(location, entry);
     }
@@ -73,7 +73,7 @@ impl Replica {
     /// Starts the jobs that have waited for a write of their key to end.
     pub(super) fn resume_queued_jobs(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         location: Location,
         entry: Box<ActiveKey>,
     ) {
@@ -81,7 +81,7 @@ impl Replica {
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
             self.keep_active_or_cache(location, entry);
         } else {
-            self.run_jobs(tickets, location, entry, None);
+            self.run_jobs(io_ids, location, entry, None);
         }
     }
 

@@ -77,18 +77,18 @@ fn a_write_that_overtakes_another_stops_the_node() {
     }
     let mut writes = Vec::new();
     while let Some(command) = shared.replica.poll_command() {
-        if let Command::Read { ticket, .. } = command {
+        if let Command::Read { io_id, .. } = command {
             shared
                 .replica
-                .handle_read(shared.out.ticket_counter(), ticket, [Ok(None)]);
+                .handle_read(shared.out.io_id_counter(), io_id, [Ok(None)]);
         } else {
-            writes.push(command.ticket());
+            writes.push(command.io_id());
         }
     }
-    for ticket in writes.into_iter().rev() {
+    for io_id in writes.into_iter().rev() {
         shared
             .replica
-            .handle_written(shared.out.ticket_counter(), ticket, true);
+            .handle_written(shared.out.io_id_counter(), io_id, true);
     }
 }
 

@@ -16,14 +16,14 @@ use super::{
     location::Location,
     io_batch_state::WriteKind,
 };
-use crate::storage::{BucketId, RecordKey, Ticket, Write, pieces};
+use crate::storage::{BucketId, RecordKey, IoId, Write, pieces};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
     /// batch also has the write `extra`. `callers` are answered when it completes.
     pub(super) fn store_latest_state(
         &mut self,
-        tickets: &mut u64,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         extra: Option<Write>,
@@ -72,17 +72,17 @@ impl Replica {
         self.write_count += 1;
         self.pending_write_bytes += size;
         self.hints.add_bytes_in_flight(location, size);
-        let ticket = self.add_to_batch(tickets, entry, (location.clone(), size), kind, writes);
+        let io_id = self.add_to_batch(io_ids, entry, (location.clone(), size), kind, writes);
         entry.writes.push(WriteInFlight {
-            ticket,
+            io_id,
             state: entry.latest.clone(),
             callers,
         });
     }
 
-    /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
-    pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
-        let records = match self.tickets.get(&ticket) {
+    /// Returns this node's own records that the store command `io_id` writes. Hints are not among them.
+    pub(crate) fn record_writes(&self, io_id: IoId) -> impl Iterator<Item = RecordWrite<'_>> {
+        let records = match self.pending_writes.get(&io_id) {
             Some(WritePurpose::Records { records, .. }) => &records[..],
             Some(WritePurpose::EpochLease { .. }) | None => &[],
         };
@@ -90,13 +90,13 @@ impl Replica {
             .chunk_by(|(left, _), (right, _)| {
                 self.depth.leaf_of(left.key.token) == self.depth.leaf_of(right.key.token)
             })
-            .flat_map(move |of_leaf| self.writes_in_leaf(ticket, of_leaf))
+            .flat_map(move |of_leaf| self.writes_in_leaf(io_id, of_leaf))
     }
 
     /// Returns the writes of those records of a batch that are in one Merkle leaf.
     fn writes_in_leaf<'a>(
         &'a self,
-        ticket: Ticket,
+        io_id: IoId,
         records: &'a [(Location, usize)],
     ) -> impl Iterator<Item = RecordWrite<'a>> {
         let own: SmallVec<[(&RecordKey, &ActiveKey); 4]> = records
@@ -111,7 +111,7 @@ impl Replica {
         own.into_iter()
             .enumerate()
             .map(move |(number, (key, entry))| {
-                let at = entry.writes.partition_point(|write| write.ticket < ticket);
+                let at = entry.writes.partition_point(|write| write.io_id < io_id);
                 RecordWrite {
                     key,
                     new: &entry.writes[at].state,
@@ -130,23 +130,23 @@ impl Replica {
             .any(|location| location.key.bucket == bucket && !location.is_hint())
     }
 
-    /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
-    pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
-        if let Some(WritePurpose::Records { derived_bytes, .. }) = self.tickets.get_mut(&ticket) {
+    /// Counts the derived rows in the store command `io_id` towards the limit of the store's queue.
+    pub(crate) fn count_derived_bytes(&mut self, io_id: IoId, bytes: usize) {
+        if let Some(WritePurpose::Records { derived_bytes, .. }) = self.pending_writes.get_mut(&io_id) {
             *derived_bytes += bytes;
             self.pending_write_bytes += bytes;
         }
     }
 
     /// Handles a write of the replica that the store has completed.
-    pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
-        let records = match self.release_write_ticket(ticket) {
+    pub(crate) fn handle_written(&mut self, io_ids: &mut u64, io_id: IoId, durable: bool) {
+        let records = match self.release_write(io_id) {
             WritePurpose::EpochLease { uuid, end } => return self.on_epoch_lease_stored(uuid, end),
             WritePurpose::Records { records, .. } => records,
         };
         self.begin_slice();
         for (location, _) in records {
-            let (mut entry, write) = self.take_oldest_write(&location, ticket);
+            let (mut entry, write) = self.take_oldest_write(&location, io_id);
             let new = write.state;
             self.hints.on_written(&location, &new);
             let old = std::mem::replace(&mut entry.durable, new.clone());
@@ -159,41 +159,41 @@ impl Replica {
                 let result = voted.map_or(JobResult::Stored { durable }, JobResult::voted);
                 self.job_results.push_back((caller, location.clone(), result));
             }
-            self.resume_queued_jobs(tickets, location, entry);
+            self.resume_queued_jobs(io_ids, location, entry);
         }
-        self.end_slice(tickets);
+        self.end_slice(io_ids);
     }
 
     /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
-    pub(crate) fn on_disk_full(&mut self, tickets: &mut u64, ticket: Ticket) {
+    pub(crate) fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
         self.minter.retire_actors();
-        let WritePurpose::Records { records, .. } = self.release_write_ticket(ticket) else {
+        let WritePurpose::Records { records, .. } = self.release_write(io_id) else {
             self.is_extending_lease = false;
             return;
         };
         for (location, _) in records {
-            let (mut entry, rejected) = self.take_oldest_write(&location, ticket);
+            let (mut entry, rejected) = self.take_oldest_write(&location, io_id);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
             }
             for (caller, _) in rejected.callers {
                 self.reject_at_limit(caller, location.clone(), Limit::DiskFull);
             }
-            self.resume_queued_jobs(tickets, location, entry);
+            self.resume_queued_jobs(io_ids, location, entry);
         }
     }
 
     /// Stops counting a write that the store has completed or refused, and returns what it was for.
-    fn release_write_ticket(&mut self, ticket: Ticket) -> WritePurpose {
+    fn release_write(&mut self, io_id: IoId) -> WritePurpose {
         // The head of a feed's log and the build of an index rely on the order across keys.
-        assert!(self.last_completed_write < ticket, "writes complete in order");
-        self.last_completed_write = ticket;
+        assert!(self.last_completed_write < io_id, "writes complete in order");
+        self.last_completed_write = io_id;
         let work = self
-            .tickets
-            .remove(&ticket)
+            .pending_writes
+            .remove(&io_id)
             .expect("only issued writes complete");
         let WritePurpose::Records {
             records,
@@ -223,7 +223,7 @@ impl Replica {
     fn take_oldest_write(
         &mut self,
         location: &Location,
-        ticket: Ticket,
+        io_id: IoId,
     ) -> (Box<ActiveKey>, WriteInFlight) {
         let mut entry = self
             .active_keys
@@ -231,7 +231,7 @@ impl Replica {
             .expect("a key is active until its writes end");
         let write = entry.writes.remove(0);
         assert_eq!(
-            write.ticket, ticket,
+            write.io_id, io_id,
             "the writes of a key complete in order"
         );
         (entry, write)

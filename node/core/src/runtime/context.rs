@@ -292,7 +292,7 @@ impl Cx<'_> {
     pub(crate) fn batch_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
         self.replica.begin_slice();
         let result = submit(self);
-        self.replica.end_slice(self.out.ticket_counter());
+        self.replica.end_slice(self.out.io_id_counter());
         result
     }
 
@@ -353,9 +353,9 @@ impl Cx<'_> {
                 stamp,
             });
         }
-        let tickets = self.out.ticket_counter();
+        let io_ids = self.out.io_id_counter();
         self.replica
-            .submit(self.limits, tickets, location, caller, job);
+            .submit(self.limits, io_ids, location, caller, job);
     }
 
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.

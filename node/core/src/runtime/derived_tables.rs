@@ -26,7 +26,7 @@ use crate::{
     effect::outbox::{Continuation, ScanPurpose},
     replica::{RecordChange, RecordWrite},
     runtime::context::Cx,
-    storage::{ScanBounds, Command, ScanResult, Table, Ticket, Write, gap::RecordLoss},
+    storage::{ScanBounds, Command, ScanResult, Table, IoId, Write, gap::RecordLoss},
 };
 
 /// How long maintenance waits if it cannot go on, because of a full disk or of damage.
@@ -83,8 +83,8 @@ pub(crate) enum MaintenanceStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitingFor {
     Time,
-    Scan(Ticket),
-    Write(Ticket),
+    Scan(IoId),
+    Write(IoId),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -146,17 +146,17 @@ impl DerivedTables<'_> {
     pub(crate) fn add_rows_to_batch(
         mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         batch: &mut Vec<Write>,
     ) {
         let first_row = batch.len();
-        for write in cx.replica.record_writes(ticket) {
+        for write in cx.replica.record_writes(io_id) {
             for table in &mut self.tables {
                 table.stage_rows(cx, write, batch);
             }
         }
         let bytes = batch[first_row..].iter().map(Write::bytes).sum();
-        cx.replica.count_derived_bytes(ticket, bytes);
+        cx.replica.count_derived_bytes(io_id, bytes);
     }
 
     /// Passes on the end of the oldest staged write. `change` is `None` if a full disk has refused it.
@@ -199,21 +199,21 @@ impl DerivedTables<'_> {
     pub(crate) fn on_page_scanned(
         self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         page: ScanResult<'_>,
         more: bool,
     ) {
-        self.resume_maintenance(cx, Trigger::Scanned { page, more }, WaitingFor::Scan(ticket));
+        self.resume_maintenance(cx, Trigger::Scanned { page, more }, WaitingFor::Scan(io_id));
     }
 
     /// Tells a table that the store has applied its batch.
-    pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume_maintenance(cx, Trigger::Written, WaitingFor::Write(ticket));
+    pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, io_id: IoId) {
+        self.resume_maintenance(cx, Trigger::Written, WaitingFor::Write(io_id));
     }
 
     /// Tells a table that a full disk has refused its batch.
-    pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, ticket: Ticket) {
-        self.resume_maintenance(cx, Trigger::Rejected, WaitingFor::Write(ticket));
+    pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, io_id: IoId) {
+        self.resume_maintenance(cx, Trigger::Rejected, WaitingFor::Write(io_id));
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
@@ -256,24 +256,24 @@ fn run_maintenance_step(
     let awaiting = |awaits| Some(MaintenanceTask { awaits, due: began });
     match table.maintain(cx, trigger, now.since(began)) {
         MaintenanceStep::Scan(table, bounds) => {
-            let ticket = cx.out.new_ticket();
+            let io_id = cx.out.new_io_id();
             cx.out.scan(
                 ScanPurpose::DerivedTable,
                 Command::Scan {
-                    ticket,
+                    io_id,
                     table,
                     bounds,
                 },
             );
-            awaiting(WaitingFor::Scan(ticket))
+            awaiting(WaitingFor::Scan(io_id))
         }
         MaintenanceStep::Write(batch) if batch.is_empty() => {
             run_maintenance_step(table, cx, Trigger::Written, began)
         }
         MaintenanceStep::Write(batch) => {
-            let ticket = cx.out.peek_ticket();
+            let io_id = cx.out.peek_io_id();
             cx.out.persist(batch, Continuation::DerivedTable);
-            awaiting(WaitingFor::Write(ticket))
+            awaiting(WaitingFor::Write(io_id))
         }
         MaintenanceStep::Wait(pause) => Some(MaintenanceTask::at(now + pause)),
         MaintenanceStep::Idle => None,

@@ -23,7 +23,7 @@ const READ_MANY_BYTES: usize = 1 << 20;
 
 /// The id of a store command. The store returns it in the command's completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct IoId(pub u64);
 
 /// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf
 /// hashes match the records. Without the seal, a starting node ignores the table.
@@ -139,7 +139,7 @@ pub enum Command {
     /// Reads one key.
     Read {
         /// The id of this read, which the store returns in the completion.
-        ticket: Ticket,
+        io_id: IoId,
         /// The table to read from.
         table: Table,
         /// The key to read.
@@ -150,7 +150,7 @@ pub enum Command {
     /// Reads several keys, as [`Completion::read_many`] does.
     ReadMany {
         /// The id of this read, which the store returns in the completion.
-        ticket: Ticket,
+        io_id: IoId,
         /// The keys to read, each with its table.
         keys: Vec<(Table, Bytes)>,
         /// True if no client waits for any of them.
@@ -159,14 +159,14 @@ pub enum Command {
     /// Applies all writes or none of them.
     Write {
         /// The id of this batch, which the store returns in the completion.
-        ticket: Ticket,
+        io_id: IoId,
         /// Applied in order: the last write to a key wins.
         writes: Vec<Write>,
     },
     /// Reads a range of keys in order.
     Scan {
         /// The id of this scan, which the store returns in the completion.
-        ticket: Ticket,
+        io_id: IoId,
         /// The table to scan.
         table: Table,
         /// The range, its direction, and the size of the page.
@@ -176,12 +176,12 @@ pub enum Command {
 
 impl Command {
     /// Returns the command's id, which the store returns in the completion.
-    pub fn ticket(&self) -> Ticket {
+    pub fn io_id(&self) -> IoId {
         match self {
-            Self::Read { ticket, .. }
-            | Self::ReadMany { ticket, .. }
-            | Self::Write { ticket, .. }
-            | Self::Scan { ticket, .. } => *ticket,
+            Self::Read { io_id, .. }
+            | Self::ReadMany { io_id, .. }
+            | Self::Write { io_id, .. }
+            | Self::Scan { io_id, .. } => *io_id,
         }
     }
 
@@ -211,21 +211,21 @@ pub enum Completion {
     /// The result of a read.
     Read {
         /// The id of the read command.
-        ticket: Ticket,
+        io_id: IoId,
         /// The value; `None` if the key is absent.
         value: Result<Option<Bytes>, Unreadable>,
     },
     /// The result of a read of several keys.
     ReadMany {
         /// The id of the read command.
-        ticket: Ticket,
+        io_id: IoId,
         /// The values of the first keys, at least one. The other keys were not read.
         values: Vec<Result<Option<Bytes>, Unreadable>>,
     },
     /// The batch was applied.
     Written {
         /// The id of the write command.
-        ticket: Ticket,
+        io_id: IoId,
         /// True if the batch survives a power cut. False only if the configured durability allows
         /// it.
         durable: bool,
@@ -233,7 +233,7 @@ pub enum Completion {
     /// The result of a scan.
     Scanned {
         /// The id of the scan command.
-        ticket: Ticket,
+        io_id: IoId,
         /// The items in the order of the scan. If a later item is damaged, the scan ends before it, and a
         /// scan that starts there returns the error.
         items: Result<Vec<(Bytes, Bytes)>, Unreadable>,
@@ -243,13 +243,13 @@ pub enum Completion {
     /// The batch was refused because the disk is full, and was not applied. The store still works.
     DiskFull {
         /// The id of the refused write command.
-        ticket: Ticket,
+        io_id: IoId,
     },
     /// The store has failed and acknowledges nothing more. A write in progress may or may not
     /// survive.
     Failed {
         /// The id of the failed command.
-        ticket: Ticket,
+        io_id: IoId,
         /// The error with which the store first failed.
         reason: String,
     },
@@ -259,7 +259,7 @@ impl Completion {
     /// Carries out a [`Command::ReadMany`] with `get`. Stops after about 1 MiB of values, because nobody
     /// knows their sizes beforehand.
     pub fn read_many(
-        ticket: Ticket,
+        io_id: IoId,
         keys: &[(Table, Bytes)],
         mut get: impl FnMut(Table, &Bytes) -> Result<Option<Bytes>, Unreadable>,
     ) -> Self {
@@ -275,18 +275,18 @@ impl Completion {
                 break;
             }
         }
-        Self::ReadMany { ticket, values }
+        Self::ReadMany { io_id, values }
     }
 
     /// Returns the id of the command that has completed.
-    pub fn ticket(&self) -> Ticket {
+    pub fn io_id(&self) -> IoId {
         match self {
-            Self::Read { ticket, .. }
-            | Self::ReadMany { ticket, .. }
-            | Self::Written { ticket, .. }
-            | Self::Scanned { ticket, .. }
-            | Self::DiskFull { ticket }
-            | Self::Failed { ticket, .. } => *ticket,
+            Self::Read { io_id, .. }
+            | Self::ReadMany { io_id, .. }
+            | Self::Written { io_id, .. }
+            | Self::Scanned { io_id, .. }
+            | Self::DiskFull { io_id }
+            | Self::Failed { io_id, .. } => *io_id,
         }
     }
 }

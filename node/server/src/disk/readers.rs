@@ -302,7 +302,7 @@ mod tests {
         atomic::{AtomicUsize, Ordering},
     };
 
-    use quorate_core::storage::{Table, Ticket};
+    use quorate_core::storage::{Table, IoId};
 
     use super::*;
 
@@ -322,24 +322,24 @@ mod tests {
     fn readers(disk: &Arc<FakeDisk>) -> (Readers, mpsc::Receiver<Vec<ReadResult>>) {
         let disk = disk.clone();
         Readers::new(&BytePool::new(POOL_BYTES), move |command| {
-            let ticket = command.ticket();
-            if ticket.0 >= HANGING_ID {
+            let io_id = command.io_id();
+            if io_id.0 >= HANGING_ID {
                 disk.hanging.fetch_add(1, Ordering::SeqCst);
                 drop(disk.gate.read());
             }
             let value = Ok(disk.record.clone());
-            Completion::Read { ticket, value }
+            Completion::Read { io_id, value }
         })
     }
 
-    fn reads(tickets: std::ops::Range<u64>, background: bool) -> Vec<Command> {
-        let read = |ticket| Command::Read {
-            ticket: Ticket(ticket),
+    fn reads(io_ids: std::ops::Range<u64>, background: bool) -> Vec<Command> {
+        let read = |io_id| Command::Read {
+            io_id: IoId(io_id),
             table: Table::Objects,
             key: Bytes::new(),
             background,
         };
-        tickets.map(read).collect()
+        io_ids.map(read).collect()
     }
 
     /// Calls `submit` repeatedly, as the server does after each input, until `is_done` returns true.
@@ -355,17 +355,17 @@ mod tests {
         results: &mut mpsc::Receiver<Vec<ReadResult>>,
         count: usize,
     ) -> Vec<u64> {
-        let mut tickets = Vec::new();
+        let mut io_ids = Vec::new();
         submit_until(readers, || {
-            tickets.extend(
+            io_ids.extend(
                 std::iter::from_fn(|| results.try_recv().ok())
                     .flatten()
-                    .map(|(done, _)| done.ticket().0),
+                    .map(|(done, _)| done.io_id().0),
             );
-            tickets.len() >= count
+            io_ids.len() >= count
         });
-        tickets.sort_unstable();
-        tickets
+        io_ids.sort_unstable();
+        io_ids
     }
 
     #[test]

@@ -82,22 +82,22 @@ pub(crate) fn start(
 pub(crate) fn read(reader: &DiskReader, command: Command) -> Completion {
     match command {
         Command::Read {
-            ticket, table, key, ..
+            io_id, table, key, ..
         } => Completion::Read {
-            ticket,
+            io_id,
             value: reader.get(table, &key),
         },
-        Command::ReadMany { ticket, keys, .. } => {
-            Completion::read_many(ticket, &keys, |table, key| reader.get(table, key))
+        Command::ReadMany { io_id, keys, .. } => {
+            Completion::read_many(io_id, &keys, |table, key| reader.get(table, key))
         }
         Command::Scan {
-            ticket,
+            io_id,
             table,
             bounds,
         } => {
             let page = reader.scan(table, &bounds);
             Completion::Scanned {
-                ticket,
+                io_id,
                 more: page.as_ref().is_ok_and(|page| page.more),
                 items: page.map(|page| page.items),
             }

@@ -22,7 +22,7 @@ pub(super) struct PubSubMessage {
 /// A position among the writers of a contended key, as in Lamport's bakery algorithm. The lower ticket goes
 /// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket {
+pub(super) struct LockTurn {
     /// Higher than all numbers that the node had seen when it drew the ticket.
     pub(super) number: u64,
     /// A random number, which decides between tickets that were drawn at the same time.
@@ -36,7 +36,7 @@ pub(super) enum Broadcast {
     /// The sender asks for a turn to write the key.
     ClaimTurn {
         key: u64,
-        ticket: Ticket,
+        turn: LockTurn,
     },
     /// The sender's turn at the key is over.
     ReleaseTurn {
@@ -59,11 +59,11 @@ impl Broadcast {
                 out.put_slice(&message.channel);
                 out.put_slice(&message.payload);
             }
-            Self::ClaimTurn { key, ticket } => {
+            Self::ClaimTurn { key, turn } => {
                 out.put_u8(CLAIM_TAG);
                 out.put_u64(*key);
-                out.put_u64(ticket.number);
-                out.put_u64(ticket.tiebreak);
+                out.put_u64(turn.number);
+                out.put_u64(turn.tiebreak);
             }
             Self::ReleaseTurn { key } => {
                 out.put_u8(RELEASE_TAG);
@@ -91,8 +91,8 @@ impl Broadcast {
             CLAIM_TAG => {
                 let number = bytes.try_get_u64().ok()?;
                 let tiebreak = bytes.try_get_u64().ok()?;
-                let ticket = Ticket { number, tiebreak };
-                Some(Self::ClaimTurn { key: first, ticket })
+                let turn = LockTurn { number, tiebreak };
+                Some(Self::ClaimTurn { key: first, turn })
             }
             RELEASE_TAG => Some(Self::ReleaseTurn { key: first }),
             _ => None,
@@ -115,7 +115,7 @@ mod tests {
                 payload: payload.into(),
             })
         };
-        let ticket = Ticket {
+        let turn = LockTurn {
             number: 2,
             tiebreak: 3,
         };
@@ -123,7 +123,7 @@ mod tests {
             (published(false, "hi"), "01 0000000000000002 6368 6869"),
             (published(true, ""), "02 0000000000000002 6368"),
             (
-                Broadcast::ClaimTurn { key: 1, ticket },
+                Broadcast::ClaimTurn { key: 1, turn },
                 "03 0000000000000001 0000000000000002 0000000000000003",
             ),
             (Broadcast::ReleaseTurn { key: 1 }, "04 0000000000000001"),

@@ -22,7 +22,7 @@ use tokio::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::broadcast::{Broadcast, Ticket};
+use super::broadcast::{Broadcast, LockTurn};
 
 /// A queue claims a turn after this many write conflicts in a row. One conflict may just be an outdated
 /// cache.
@@ -71,7 +71,7 @@ struct ClaimTable {
 #[derive(Default)]
 struct KeyClaims {
     /// Each node's ticket, and when its claim runs out.
-    nodes: BTreeMap<NodeId, (Ticket, Instant)>,
+    nodes: BTreeMap<NodeId, (LockTurn, Instant)>,
     changed: Arc<Notify>,
 }
 
@@ -101,15 +101,15 @@ impl AdvisoryLocks {
             contention: self,
             key: parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed)),
             tiebreak,
-            ticket: None,
+            turn: None,
         }
     }
 
     /// Records the claim of another node. It replaces that node's earlier claim.
-    pub(super) fn on_peer_claim(&self, from: NodeId, key: u64, ticket: Ticket) {
+    pub(super) fn on_peer_claim(&self, from: NodeId, key: u64, turn: LockTurn) {
         let mut table = self.table();
         let now = Instant::now();
-        table.highest_turn = table.highest_turn.max(ticket.number);
+        table.highest_turn = table.highest_turn.max(turn.number);
         if now > table.last_sweep + self.claim_ttl {
             table.last_sweep = now;
             let counts = |claims: &KeyClaims| claims.nodes.values().any(|(_, end)| *end > now);
@@ -117,7 +117,7 @@ impl AdvisoryLocks {
         }
         if table.keys.len() < KEYS_MAX || table.keys.contains_key(&key) {
             let claims = table.keys.entry(key).or_default();
-            claims.nodes.insert(from, (ticket, now + self.claim_ttl));
+            claims.nodes.insert(from, (turn, now + self.claim_ttl));
             claims.changed.notify_waiters();
         }
     }
@@ -136,11 +136,11 @@ impl AdvisoryLocks {
 
     /// Returns when the claims of a key run out, and the signal of their changes. With a ticket, only earlier
     /// claims count. `None` if there are none.
-    fn earlier_claims(&self, key: u64, of: Option<Ticket>) -> Option<(Instant, Arc<Notify>)> {
+    fn earlier_claims(&self, key: u64, of: Option<LockTurn>) -> Option<(Instant, Arc<Notify>)> {
         let table = self.table();
         let claims = table.keys.get(&key)?;
         let all = claims.nodes.values();
-        let earlier = all.filter(|(ticket, _)| of.is_none_or(|own| *ticket < own));
+        let earlier = all.filter(|(turn, _)| of.is_none_or(|own| *turn < own));
         let end = earlier.map(|(_, end)| *end).max()?;
         (end > Instant::now()).then(|| (end, claims.changed.clone()))
     }
@@ -152,7 +152,7 @@ pub(super) struct Contender<'a> {
     key: u64,
     tiebreak: u64,
     /// The ticket with which this queue has claimed a turn.
-    ticket: Option<Ticket>,
+    turn: Option<LockTurn>,
 }
 
 impl Contender<'_> {
@@ -164,46 +164,46 @@ impl Contender<'_> {
                 self.claim_turn().await;
             }
             KeyAccess::Read { .. } => {}
-            _ if self.ticket.is_some()
+            _ if self.turn.is_some()
                 || self.contention.earlier_claims(self.key, None).is_none() => {}
             KeyAccess::ConditionalWrite => {
                 self.claim_turn().await;
                 return true;
             }
             // A claim would make blind writers wait for each other, long after the last loser has left.
-            KeyAccess::BlindWrite => self.await_earlier_claims(self.draw_ticket()).await,
+            KeyAccess::BlindWrite => self.await_earlier_claims(self.next_turn()).await,
         }
         false
     }
 
     /// Ends the queue's turn, if it has claimed one.
     pub(super) fn release_turn(&mut self) {
-        if self.ticket.take().is_some() {
+        if self.turn.take().is_some() {
             (self.contention.send)(Broadcast::ReleaseTurn { key: self.key });
         }
     }
 
-    fn draw_ticket(&self) -> Ticket {
+    fn next_turn(&self) -> LockTurn {
         let mut table = self.contention.table();
         table.highest_turn = table.highest_turn.saturating_add(1);
         let number = table.highest_turn;
         // A new tiebreak for each ticket, so that no queue wins every tie.
         let tiebreak = xxh3_64_with_seed(&number.to_le_bytes(), self.tiebreak);
-        Ticket { number, tiebreak }
+        LockTurn { number, tiebreak }
     }
 
     /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its position.
     async fn claim_turn(&mut self) {
         let key = self.key;
-        let ticket = self.ticket.unwrap_or_else(|| self.draw_ticket());
-        self.ticket = Some(ticket);
-        (self.contention.send)(Broadcast::ClaimTurn { key, ticket });
-        self.await_earlier_claims(ticket).await;
+        let turn = self.turn.unwrap_or_else(|| self.next_turn());
+        self.turn = Some(turn);
+        (self.contention.send)(Broadcast::ClaimTurn { key, turn });
+        self.await_earlier_claims(turn).await;
     }
 
-    async fn await_earlier_claims(&self, ticket: Ticket) {
+    async fn await_earlier_claims(&self, turn: LockTurn) {
         let latest = Instant::now() + self.contention.claim_ttl;
-        let ahead = || self.contention.earlier_claims(self.key, Some(ticket));
+        let ahead = || self.contention.earlier_claims(self.key, Some(turn));
         while let Some((_, signal)) = ahead() {
             // Listen first and then look again, or a release in between would be missed.
             let changed = signal.notified();
@@ -250,7 +250,7 @@ mod tests {
         /// Delivers this node's broadcasts, and returns their number.
         fn deliver_to(&self, other: &Self) -> usize {
             let deliver = |broadcast| match broadcast {
-                Broadcast::ClaimTurn { key, ticket } => other.1.on_peer_claim(self.0, key, ticket),
+                Broadcast::ClaimTurn { key, turn } => other.1.on_peer_claim(self.0, key, turn),
                 Broadcast::ReleaseTurn { key } => other.1.on_peer_release(self.0, key),
                 Broadcast::Published(_) => panic!("turns publish nothing"),
             };

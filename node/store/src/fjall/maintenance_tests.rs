@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::compaction::MoveDown;
 use quorate_core::storage::{
-    BucketId, Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
+    BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
@@ -261,7 +261,7 @@ fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
         delete(1),
     ];
     let group = writes.into_iter().map(|write| Command::Write {
-        ticket: Ticket(0),
+        io_id: IoId(0),
         writes: vec![write],
     });
     let mut worker = CommitWorker::new(engine, Durability::Sync);

@@ -75,14 +75,14 @@ fn a_completion_belongs_to_the_part_that_asked() {
     let Some(Output::Store(command)) = out.poll_output() else {
         panic!("it goes to the store");
     };
-    let ticket = command.ticket();
+    let io_id = command.io_id();
     assert!(out.is_writing(|then| matches!(then, Continuation::Stamps)));
-    assert!(out.take_continuation(Ticket(ticket.0 + 1)).is_none());
+    assert!(out.take_continuation(IoId(io_id.0 + 1)).is_none());
     assert!(matches!(
-        out.take_continuation(ticket),
+        out.take_continuation(io_id),
         Some(Continuation::Stamps)
     ));
-    assert!(out.take_continuation(ticket).is_none(), "it ends once");
+    assert!(out.take_continuation(io_id).is_none(), "it ends once");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn after_a_failure_of_the_store_nothing_is_acknowledged() {
     fixture.hold_disk();
     assert_eq!(request_votes(&mut fixture), 0);
     let failed = Completion::Failed {
-        ticket: Ticket(0),
+        io_id: IoId(0),
         reason: "fsync".to_owned(),
     };
     fixture.node.handle_completion(fixture.now, failed);

@@ -14,7 +14,7 @@ use crate::{
     model::key::successor,
     replica::{Caller, JobResult, Job},
     runtime::{context::Cx, derived_tables::BACKOFF, governor::BackgroundJob},
-    storage::{ScanBounds, BucketId, Command, RecordKey, ScanResult, Table, Ticket},
+    storage::{ScanBounds, BucketId, Command, RecordKey, ScanResult, Table, IoId},
 };
 
 /// The task id of the replica jobs that delete records. Merkle tree comparisons use other ids.
@@ -26,7 +26,7 @@ enum DeletionPhase {
     Paused(Instant),
     /// `is_final` if an empty page proves that the bucket is empty for good.
     Page {
-        ticket: Ticket,
+        io_id: IoId,
         is_final: bool,
     },
     Deleting {
@@ -75,10 +75,10 @@ impl BucketDeleter {
         let Some(deletion) = self.0.as_mut().filter(|_| is_due) else {
             return;
         };
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         // A job from before the drop may still store a record. Later ones are refused.
         let is_final = deletion.next_key.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
-        deletion.phase = DeletionPhase::Page { ticket, is_final };
+        deletion.phase = DeletionPhase::Page { io_id, is_final };
         deletion.page_started_at = now;
         let bounds = ScanBounds {
             only_bucket: Some(deletion.bucket),
@@ -93,7 +93,7 @@ impl BucketDeleter {
         cx.out.scan(
             ScanPurpose::Trees,
             Command::Scan {
-                ticket,
+                io_id,
                 table,
                 bounds,
             },
@@ -101,9 +101,9 @@ impl BucketDeleter {
     }
 
     /// True if the scan with this ticket reads a dropped bucket.
-    pub(crate) fn is_waiting_for(&self, scan: Ticket) -> bool {
+    pub(crate) fn is_waiting_for(&self, scan: IoId) -> bool {
         let phase = self.0.as_ref().map(|deletion| deletion.phase);
-        matches!(phase, Some(DeletionPhase::Page { ticket, .. }) if ticket == scan)
+        matches!(phase, Some(DeletionPhase::Page { io_id, .. }) if io_id == scan)
     }
 
     /// Deletes the records of a page. After the last page, the scan begins again, until it finds nothing.

@@ -19,7 +19,7 @@ use crate::{
     model::gc_epoch::GcEpoch,
     replica::{Caller, JobResult, LocalRecord, Job},
     runtime::context::Cx,
-    storage::{RecordKey, ScanResult, Ticket},
+    storage::{RecordKey, ScanResult, IoId},
 };
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
@@ -33,7 +33,7 @@ pub(super) struct PendingResponse {
 #[derive(Debug)]
 enum PendingWork {
     Leaves {
-        ticket: Ticket,
+        io_id: IoId,
         scan: Box<LeafScan>,
     },
     Pull {
@@ -94,9 +94,9 @@ impl PendingResponse {
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
         leaves.truncate(BatchLimits::CROSS_SITE.leaves);
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         let (scan, command) = LeafScan::start(
-            ticket,
+            io_id,
             (trees.forest.depth(), placement),
             leaves,
             range,
@@ -112,7 +112,7 @@ impl PendingResponse {
             from,
             rpc,
             work: PendingWork::Leaves {
-                ticket,
+                io_id,
                 scan: Box::new(scan),
             },
         })
@@ -191,19 +191,19 @@ impl PendingResponse {
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut TreeContext<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
     ) -> Option<bool> {
-        let PendingWork::Leaves { ticket: own, scan } = &mut self.work else {
+        let PendingWork::Leaves { io_id: own, scan } = &mut self.work else {
             return None;
         };
-        if *own != ticket {
+        if *own != io_id {
             return None;
         }
         let hasher = trees.forest.hasher();
         let Some(command) = scan.on_page_scanned(
-            ticket,
+            io_id,
             items,
             more,
             trees.sections,

@@ -12,7 +12,7 @@ use crate::{
     maintain::expiry::Expiry,
     message::maintenance::ScrubProgress,
     runtime::{context::Cx, governor::BackgroundJob},
-    storage::{RecordKey, ScanResult, Ticket},
+    storage::{RecordKey, ScanResult, IoId},
 };
 
 impl AntiEntropy {
@@ -26,7 +26,7 @@ impl AntiEntropy {
         if self.forest.is_scanning() {
             return;
         }
-        if let Some(command) = self.forest.begin_scan(cx.out.new_ticket(), audit) {
+        if let Some(command) = self.forest.begin_scan(cx.out.new_io_id(), audit) {
             self.scan_started_at = now;
             if audit {
                 self.scrub.ensure_pass_started(now);
@@ -40,7 +40,7 @@ impl AntiEntropy {
         cx: &mut Cx<'_>,
         expiry: &mut Expiry,
         recovering: usize,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
     ) {
@@ -48,7 +48,7 @@ impl AntiEntropy {
         let catalogue = &cx.cluster.catalogue;
         let progress = self
             .forest
-            .on_page_scanned(ticket, items, more, replica, catalogue);
+            .on_page_scanned(io_id, items, more, replica, catalogue);
         for (store_key, _) in items.iter().flatten() {
             if let Some(key) =
                 RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))

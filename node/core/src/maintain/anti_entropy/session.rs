@@ -50,7 +50,7 @@ use crate::{
         governor::{PageWork, SHARE_ALL, BackgroundJob},
     },
     storage::{
-        RecordKey, ScanResult, Ticket,
+        RecordKey, ScanResult, IoId,
         merkle_trie::{Depth, Prefix, MerkleTrie},
     },
 };
@@ -108,7 +108,7 @@ pub(super) struct Session {
     rehashed_leaves: BTreeSet<u32>,
     suspect_leaves: Vec<u32>,
     phase: SessionPhase,
-    own_scan: Option<(Ticket, Instant, LeafScan)>,
+    own_scan: Option<(IoId, Instant, LeafScan)>,
     request: Option<PendingRequest>,
     /// The session pauses until this instant, so that it does not slow down client requests.
     paused_until: Option<Instant>,
@@ -455,9 +455,9 @@ impl Session {
             }
             SessionPhase::CompareHashes => return SessionStatus::InProgress,
         };
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         match LeafScan::start(
-            ticket,
+            io_id,
             (self.depth, placement),
             leaves,
             range,
@@ -465,7 +465,7 @@ impl Session {
             trees.sections,
         ) {
             (scan, Some(command)) => {
-                self.own_scan = Some((ticket, cx.now.mono, scan));
+                self.own_scan = Some((io_id, cx.now.mono, scan));
                 cx.out.scan(ScanPurpose::Trees, command);
             }
             (scan, None) => self.on_own_listing(scan),
@@ -661,24 +661,24 @@ impl Session {
         &mut self,
         cx: &mut Cx<'_>,
         trees: &mut TreeContext<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
     ) -> bool {
-        let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == ticket) else {
+        let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == io_id) else {
             return false;
         };
         self.read_time += cx.now.mono.since(since).min(BACKOFF_READ_TIME_MAX);
         let hasher = trees.forest.hasher();
         if let Some(command) = scan.on_page_scanned(
-            ticket,
+            io_id,
             items,
             more,
             trees.sections,
             hasher,
             &cx.cluster.catalogue,
         ) {
-            self.own_scan = Some((ticket, cx.now.mono, scan));
+            self.own_scan = Some((io_id, cx.now.mono, scan));
             cx.out.scan(ScanPurpose::Trees, command);
             return true;
         }

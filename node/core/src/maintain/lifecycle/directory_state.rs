@@ -15,7 +15,7 @@ use quorate_wire::QuarantineReason;
 use crate::{
     replica::Replica,
     storage::{
-        Table, Ticket, Write, format,
+        Table, IoId, Write, format,
         gap::{Gap, in_gaps},
         identity::{Identity, incarnation_table::IncarnationTable},
         quarantine::{self, QuarantineKey},
@@ -197,7 +197,7 @@ pub(crate) enum QuarantineStep {
     AwaitingJobs,
     /// The next page of records to quarantine is due.
     ReadDue(ScanPosition),
-    Reading(ScanPosition, Ticket),
+    Reading(ScanPosition, IoId),
     /// A page of records is being moved. Contains where the next page begins; `None` after the last.
     Writing(Option<ScanPosition>),
 }
@@ -282,7 +282,7 @@ pub(crate) struct RedundancyCheck {
 #[derive(Debug, Default)]
 pub(crate) struct QuarantineCount {
     /// The scan of the count in progress.
-    pub(super) scan: Option<(Ticket, QuarantineScan)>,
+    pub(super) scan: Option<(IoId, QuarantineScan)>,
     /// The number and total bytes of quarantined records, as of the last count.
     pub(super) totals: (u64, u64),
     /// True if the quarantined records have to be counted again.

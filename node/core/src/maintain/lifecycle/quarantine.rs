@@ -31,7 +31,7 @@ use crate::{
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write, transfer_checkpoint, gap::RecordLoss,
+        ScanBounds, Command, RecordKey, Table, IoId, Unreadable, Write, transfer_checkpoint, gap::RecordLoss,
         gc_epochs::META_GC_EPOCHS_KEY, identity::lifecycle::Lifecycle, quarantine,
     },
 };
@@ -123,14 +123,14 @@ impl DirectoryState {
         let QuarantineStep::ReadDue(position) = step else {
             return;
         };
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         let table = position.table;
         let bounds = ScanBounds::new(position.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
-        *step = QuarantineStep::Reading(position.clone(), ticket);
+        *step = QuarantineStep::Reading(position.clone(), io_id);
         cx.out.scan(
             ScanPurpose::Quarantine,
             Command::Scan {
-                ticket,
+                io_id,
                 table,
                 bounds,
             },
@@ -141,12 +141,12 @@ impl DirectoryState {
     pub(crate) fn on_quarantine_page(
         &mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
         let (reason, position) = match &self.quarantine.active {
-            Some((reason, QuarantineStep::Reading(position, expected))) if *expected == ticket => {
+            Some((reason, QuarantineStep::Reading(position, expected))) if *expected == io_id => {
                 (*reason, position)
             }
             Some(_) | None => return,

@@ -19,7 +19,7 @@ use crate::{
     replica::Replica,
     runtime::context::Cx,
     storage::{
-        ScanBounds, Command, Table, Ticket, Unreadable, Write,
+        ScanBounds, Command, Table, IoId, Unreadable, Write,
         quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
@@ -113,12 +113,12 @@ impl DirectoryState {
         end: Bytes,
         items_max: usize,
     ) {
-        let ticket = cx.out.new_ticket();
-        self.quarantine_count.scan = Some((ticket, purpose));
+        let io_id = cx.out.new_io_id();
+        self.quarantine_count.scan = Some((io_id, purpose));
         cx.out.scan(
             ScanPurpose::Salvage,
             Command::Scan {
-                ticket,
+                io_id,
                 table,
                 bounds: ScanBounds::new(start, end, items_max, QUARANTINE_BYTES_MAX),
             },
@@ -129,11 +129,11 @@ impl DirectoryState {
     pub(crate) fn on_count_page(
         &mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let Some((_, purpose)) = self.quarantine_count.scan.take_if(|(expected, _)| *expected == ticket) else {
+        let Some((_, purpose)) = self.quarantine_count.scan.take_if(|(expected, _)| *expected == io_id) else {
             return;
         };
         if let QuarantineScan::Compare(mut comparison) = purpose {

@@ -33,7 +33,7 @@ use crate::{
     },
     serve::put,
     storage::{
-        ScanBounds, Command, RecordKey, Table, Ticket, Unreadable, Write,
+        ScanBounds, Command, RecordKey, Table, IoId, Unreadable, Write,
         gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEANUP_KEY,
@@ -73,7 +73,7 @@ pub(crate) struct Cleanup {
 
 #[derive(Debug)]
 struct CleanupScan {
-    ticket: Ticket,
+    io_id: IoId,
     started_at: Instant,
     /// This node's GC epochs when the scan began.
     gc_epochs: GcEpochs,
@@ -132,7 +132,7 @@ impl Cleanup {
             self.cursor = Some(Bytes::new());
         }
         if let Some(start) = self.cursor.take() {
-            let ticket = cx.out.new_ticket();
+            let io_id = cx.out.new_io_id();
             let keys = StoreRange {
                 start: start.clone(),
                 end: Bytes::new(),
@@ -142,13 +142,13 @@ impl Cleanup {
             cx.out.scan(
                 ScanPurpose::Cleanup,
                 Command::Scan {
-                    ticket,
+                    io_id,
                     table: self.table,
                     bounds,
                 },
             );
             self.scan = Some(CleanupScan {
-                ticket,
+                io_id,
                 started_at: cx.now.mono,
                 gc_epochs: cx.replica.gc_epochs.clone(),
             });
@@ -202,11 +202,11 @@ impl Cleanup {
     pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let Some(scan) = self.scan.take_if(|scan| scan.ticket == ticket) else {
+        let Some(scan) = self.scan.take_if(|scan| scan.io_id == io_id) else {
             return;
         };
         let Ok(page) = page else {

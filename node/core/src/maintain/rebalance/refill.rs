@@ -47,7 +47,7 @@ use crate::{
         operation::{Flow, Operations},
     },
     storage::{
-        BucketId, Ticket,
+        BucketId, IoId,
         gap::{Gap, GapChange, RecordLoss},
     },
 };
@@ -68,7 +68,7 @@ enum RefillStep {
     /// Has the time at which the sweep began.
     Sweeping(OpHandle, Instant),
     /// Has the id of the first store command after the sweep. Earlier scans may miss refetched records.
-    Closing(Ticket),
+    Closing(IoId),
     WaitingUntil(Instant),
     Probing,
 }
@@ -143,7 +143,7 @@ impl Refill {
         if let RefillStep::Sweeping(sweep, began) = self.step
             && operations.get::<GapSweepOp>(sweep).is_none()
         {
-            self.step = RefillStep::Closing(cx.out.peek_ticket());
+            self.step = RefillStep::Closing(cx.out.peek_io_id());
             // Recoveries may have timed out because another replica has lost the same keys meanwhile.
             let may_have_timed_out = began + RECOVERY_POLL * RECOVERY_POLLS_MAX <= cx.now.mono;
             if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
@@ -317,7 +317,7 @@ impl Refill {
                 && replicas(cluster, bucket, token).contains(&cluster.me)
         });
         self.step = if ranges.is_empty() && to_recover.is_empty() {
-            RefillStep::Closing(cx.out.peek_ticket())
+            RefillStep::Closing(cx.out.peek_io_id())
         } else {
             let handle = cx.out.new_handle();
             let stays_open = difference(cluster, &self.lost, &self.accepted_loss);

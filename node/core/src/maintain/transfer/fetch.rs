@@ -29,7 +29,7 @@ use crate::{
         operation::Reply,
     },
     storage::{
-        ScanBounds, BucketId, Command, ScanResult, Table, Ticket,
+        ScanBounds, BucketId, Command, ScanResult, Table, IoId,
         scan::{StoreRange, bucket_of},
     },
 };
@@ -58,7 +58,7 @@ struct ScanWindow {
 enum FetchStep {
     /// The next page may be fetched once the pause is over.
     Paused,
-    Scanning(Ticket),
+    Scanning(IoId),
     Requesting,
 }
 
@@ -169,14 +169,14 @@ impl PageFetcher {
             may_send_hashes,
             local_records: Vec::new(),
         });
-        let ticket = cx.out.new_ticket();
+        let io_id = cx.out.new_io_id();
         let scan = Command::Scan {
-            ticket,
+            io_id,
             table: Table::Objects,
             bounds,
         };
         cx.out.scan(ScanPurpose::ExistingRecords(self.handle), scan);
-        self.step = FetchStep::Scanning(ticket);
+        self.step = FetchStep::Scanning(io_id);
         self.due_at = cx.now.mono + cx.limits.timeout_max;
     }
 
@@ -184,12 +184,12 @@ impl PageFetcher {
     pub(super) fn on_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         scanned: ScanResult<'_>,
         more: bool,
     ) {
         // An earlier scan began before the watch.
-        let is_awaited = self.step == FetchStep::Scanning(ticket);
+        let is_awaited = self.step == FetchStep::Scanning(io_id);
         let Some(window) = self.window.as_mut().filter(|_| is_awaited) else {
             return;
         };

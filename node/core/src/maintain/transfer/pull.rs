@@ -193,10 +193,10 @@ impl Operation for PullOp {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
             Input::Notice(Notice::ScanPage {
-                ticket,
+                io_id,
                 records,
                 more,
-            }) => self.fetcher.on_scanned(cx, ticket, &records, more),
+            }) => self.fetcher.on_scanned(cx, io_id, &records, more),
             Input::Notice(Notice::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
                     return self.wait();

@@ -81,17 +81,17 @@ impl Cx<'_> {
         }
         self.rewind_clock_if_ahead();
         if self.clock.needs_stored_bound() {
-            let ticket = self.out.new_ticket();
-            self.clock.begin_bound_read(ticket);
+            let io_id = self.out.new_io_id();
+            self.clock.begin_bound_read(io_id);
             self.out.push(Output::Store(Command::Read {
-                ticket,
+                io_id,
                 table: Table::Meta,
                 key: META_BOUND_KEY.into(),
                 background: false,
             }));
         } else if let Some(write) = self
             .clock
-            .extend_stamp_bound(self.now, self.out.peek_ticket())
+            .extend_stamp_bound(self.now, self.out.peek_io_id())
         {
             self.out.persist(vec![write], Continuation::Stamps);
         }

@@ -68,7 +68,7 @@ impl AbsenceCheck {
         };
         let watch = cx.replica.track_range(range.clone());
         let scan = Command::Scan {
-            ticket: cx.out.new_ticket(),
+            io_id: cx.out.new_io_id(),
             table: Table::Objects,
             bounds,
         };
@@ -103,7 +103,7 @@ impl AbsenceCheck {
             let unscanned = &self.keys[self.scanned..];
             if !unscanned.is_empty() {
                 let read = Command::ReadMany {
-                    ticket: cx.out.new_ticket(),
+                    io_id: cx.out.new_io_id(),
                     keys: unscanned
                         .iter()
                         .map(|(_, key)| (Table::Objects, key.clone()))

@@ -21,7 +21,7 @@ use crate::{
     },
     runtime::context::Cx,
     serve::feed::watchers::Watchers,
-    storage::{Command, ScanResult, Ticket},
+    storage::{Command, ScanResult, IoId},
 };
 
 /// Who has asked for a page, and in which ring epoch.
@@ -35,7 +35,7 @@ pub(crate) struct PageCaller {
 /// The range reads that wait for this node's store.
 #[derive(Debug, Default)]
 pub(crate) struct RangeServer {
-    reads: BTreeMap<Ticket, (PageCaller, PageRead)>,
+    reads: BTreeMap<IoId, (PageCaller, PageRead)>,
     /// The callers of `reads`.
     pools: LiteMap<ReadPool, BTreeSet<PageCaller>>,
 }
@@ -83,11 +83,11 @@ impl RangeServer {
         &mut self,
         cx: &mut Cx<'_>,
         sources: PageSources<'_>,
-        ticket: Ticket,
+        io_id: IoId,
         scanned: ScanResult<'_>,
         more: bool,
     ) {
-        let Some((caller, mut read)) = self.reads.remove(&ticket) else {
+        let Some((caller, mut read)) = self.reads.remove(&io_id) else {
             return;
         };
         self.pools
@@ -110,11 +110,11 @@ impl RangeServer {
         next: NextScan,
     ) {
         if let Ok(Some((table, bounds))) = next {
-            let ticket = cx.out.new_ticket();
+            let io_id = cx.out.new_io_id();
             cx.out.scan(
                 ScanPurpose::RangeRead,
                 Command::Scan {
-                    ticket,
+                    io_id,
                     table,
                     bounds,
                 },
@@ -123,7 +123,7 @@ impl RangeServer {
                 .entry(read.rules.pool)
                 .or_default()
                 .insert(caller);
-            self.reads.insert(ticket, (caller, read));
+            self.reads.insert(io_id, (caller, read));
         } else if next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. }) {
             // The caller deletes the records that a digest confirms.
             let tokens = read.request.keys.tokens();

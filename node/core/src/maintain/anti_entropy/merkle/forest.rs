@@ -31,7 +31,7 @@ use crate::{
     model::{key::successor, versions::ContextKey},
     replica::{LocalRecord, RecordChange, Replica, merkle_hash::RecordHasher},
     storage::{
-        ScanBounds, Command, RecordKey, ScanResult, Table, Ticket,
+        ScanBounds, Command, RecordKey, ScanResult, Table, IoId,
         merkle_trie::{Depth, LeafRange, MerkleTrie},
     },
 };
@@ -60,7 +60,7 @@ enum ScanReason {
 #[derive(Debug)]
 struct TreeScan {
     depth: Depth,
-    ticket: Ticket,
+    io_id: IoId,
     reason: ScanReason,
     /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
     /// whole leaf.
@@ -157,7 +157,7 @@ impl TreeScan {
             ..search
         };
         ScanProgress::Bisecting(page_command(
-            self.ticket,
+            self.io_id,
             self.start.clone(),
             self.depth.start_key(before.end),
         ))
@@ -275,9 +275,9 @@ impl MerkleForest {
     }
 
     /// Returns true if the store command with this ticket belongs to the current scan.
-    pub(crate) fn is_waiting_for(&self, ticket: Ticket) -> bool {
+    pub(crate) fn is_waiting_for(&self, io_id: IoId) -> bool {
         let scan = self.scan.as_ref();
-        scan.is_some_and(|scan| scan.ticket == ticket && !scan.is_paused)
+        scan.is_some_and(|scan| scan.io_id == io_id && !scan.is_paused)
     }
 
     /// True while the store reads a page of records, and until the stored sums are loaded.
@@ -414,15 +414,15 @@ impl MerkleForest {
     /// Starts the next scan, and returns its first store command. Leaves that may be wrong or were
     /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
     /// nothing to scan.
-    pub(crate) fn begin_scan(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
+    pub(crate) fn begin_scan(&mut self, io_id: IoId, audit: bool) -> Option<Command> {
         if self.is_scanning() {
             return None;
         }
         if let Some(scan) = &mut self.scan {
-            scan.ticket = ticket;
+            scan.io_id = io_id;
             scan.is_paused = false;
             return Some(page_command(
-                ticket,
+                io_id,
                 scan.start.clone(),
                 self.depth.start_key(scan.span.end),
             ));
@@ -450,10 +450,10 @@ impl MerkleForest {
             None => return None,
         };
         let start = self.depth.start_key(span.first);
-        let command = page_command(ticket, start.clone(), self.depth.start_key(span.end));
+        let command = page_command(io_id, start.clone(), self.depth.start_key(span.end));
         self.scan = Some(TreeScan {
             depth: self.depth,
-            ticket,
+            io_id,
             reason,
             span,
             start,
@@ -478,14 +478,14 @@ impl MerkleForest {
     /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
     pub(crate) fn on_page_scanned(
         &mut self,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> PageFindings {
         let mut findings = PageFindings::default();
-        let Some(mut active) = self.scan.take_if(|scan| scan.ticket == ticket) else {
+        let Some(mut active) = self.scan.take_if(|scan| scan.io_id == io_id) else {
             return findings;
         };
         if let Ok(items) = items {
@@ -735,9 +735,9 @@ fn stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) 
     catalogue.is_dropped(bucket) || catalogue.placement(bucket) == Some(placement)
 }
 
-fn page_command(ticket: Ticket, start: Bytes, end: Bytes) -> Command {
+fn page_command(io_id: IoId, start: Bytes, end: Bytes) -> Command {
     Command::Scan {
-        ticket,
+        io_id,
         table: Table::Objects,
         bounds: ScanBounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
     }

@@ -14,7 +14,7 @@ use crate::{
     message::anti_entropy::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
     replica::{LocalRecord, merkle_hash::RecordHasher},
-    storage::{ScanBounds, Command, RecordKey, ScanResult, Table, Ticket, merkle_trie::Depth},
+    storage::{ScanBounds, Command, RecordKey, ScanResult, Table, IoId, merkle_trie::Depth},
 };
 
 /// The most leaves that one page covers.
@@ -71,7 +71,7 @@ pub(crate) struct LeafScan {
 impl LeafScan {
     /// Starts the scan. The caller must pass the returned command to the store.
     pub(crate) fn start(
-        ticket: Ticket,
+        io_id: IoId,
         (depth, placement): (Depth, Placement),
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
@@ -108,7 +108,7 @@ impl LeafScan {
             let passed = scan.add_sections(sections, after).unwrap_or(after);
             scan.resume_key = Some(successor(&passed.store_key()));
         }
-        let command = scan.next_page_command(ticket);
+        let command = scan.next_page_command(io_id);
         (scan, command)
     }
 
@@ -129,7 +129,7 @@ impl LeafScan {
     }
 
     /// Returns the command for the next page. If the range is over, completes the last chunks.
-    fn next_page_command(&mut self, ticket: Ticket) -> Option<Command> {
+    fn next_page_command(&mut self, io_id: IoId) -> Option<Command> {
         let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
         else {
             if let LeafScanMode::Chunks(_) = self.mode {
@@ -148,14 +148,14 @@ impl LeafScan {
         );
         if self.resume_key.as_ref() == Some(&end) {
             self.leaf_index = self.leaves.len();
-            return self.next_page_command(ticket);
+            return self.next_page_command(io_id);
         }
         if !matches!(self.mode, LeafScanMode::Keys(_)) && self.is_full() {
             self.more = true;
             return None;
         }
         Some(Command::Scan {
-            ticket,
+            io_id,
             table: Table::Objects,
             bounds: ScanBounds::new(
                 self.resume_key
@@ -171,7 +171,7 @@ impl LeafScan {
     /// Takes a page of the store. Returns the next store command, or `None` when the scan is complete.
     pub(crate) fn on_page_scanned(
         &mut self,
-        ticket: Ticket,
+        io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
         sections: &Sections,
@@ -187,7 +187,7 @@ impl LeafScan {
             }
             self.page_width = 1;
             self.page_width_max = 1;
-            return self.next_page_command(ticket);
+            return self.next_page_command(io_id);
         };
         let mut skipped = 0;
         // The records through this key are counted by the sums of their sections.
@@ -222,7 +222,7 @@ impl LeafScan {
             self.page_width_max = self.page_width.div_ceil(2);
         }
         self.page_width = self.page_width_max.min(2 * self.page_width);
-        self.next_page_command(ticket)
+        self.next_page_command(io_id)
     }
 
     fn is_full(&self) -> bool {
@@ -487,7 +487,7 @@ mod tests {
         let range = KeyRange::default();
         let mode = LeafScanMode::Keys(usize::MAX);
         let (mut scan, mut next) = LeafScan::start(
-            Ticket(1),
+            IoId(1),
             (Depth::MIN, placement),
             leaves.to_vec(),
             range,
@@ -497,7 +497,7 @@ mod tests {
         scan.page_width_max = width;
         let mut commands = 0;
         let mut records = 0;
-        while let Some(Command::Scan { ticket, bounds, .. }) = next {
+        while let Some(Command::Scan { io_id, bounds, .. }) = next {
             let [start, end] =
                 [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
             let page = store[start..end].iter().take(bounds.items_max);
@@ -513,7 +513,7 @@ mod tests {
             } else {
                 Ok(page)
             };
-            next = scan.on_page_scanned(ticket, &items, more, &sections, &mut hasher, &catalogue);
+            next = scan.on_page_scanned(io_id, &items, more, &sections, &mut hasher, &catalogue);
         }
         assert_eq!(scan.is_incomplete, leaves.contains(&corrupt));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);

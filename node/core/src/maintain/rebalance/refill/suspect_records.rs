@@ -81,7 +81,7 @@ impl GapSweepOp {
         let first = RecordKey::first(range.first).store_key();
         let keys = StoreRange::through_token(self.cursor.clone().unwrap_or(first), range.last);
         let scan = Command::Scan {
-            ticket: cx.out.new_ticket(),
+            io_id: cx.out.new_io_id(),
             table: Table::Objects,
             bounds: ScanBounds {
                 only_bucket: range.bucket,

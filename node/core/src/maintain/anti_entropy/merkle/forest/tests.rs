@@ -64,7 +64,7 @@ struct ForestFixture {
     replica: Replica,
     catalogue: Catalogue,
     secret: ContextKey,
-    tickets: u64,
+    last_io_id: u64,
 }
 
 fn record(n: u64) -> Record {
@@ -125,7 +125,7 @@ impl ForestFixture {
             replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default()),
             catalogue,
             secret,
-            tickets: 0,
+            last_io_id: 0,
         }
     }
 
@@ -166,7 +166,7 @@ impl ForestFixture {
 
     /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
     fn scan_page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
-        let Command::Scan { ticket, bounds, .. } = command else {
+        let Command::Scan { io_id, bounds, .. } = command else {
             unreachable!("a forest only scans")
         };
         let page = self.disk.scan(&bounds.start, &bounds.end, bounds.items_max);
@@ -174,7 +174,7 @@ impl ForestFixture {
         let more = page.as_ref().is_ok_and(|(_, more)| *more);
         let items = page.map(|(items, _)| items);
         self.forest
-            .on_page_scanned(ticket, &items, more, &self.replica, &self.catalogue)
+            .on_page_scanned(io_id, &items, more, &self.replica, &self.catalogue)
     }
 
     /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
@@ -182,8 +182,8 @@ impl ForestFixture {
         let mut pages = 0;
         let mut corrected = 0;
         loop {
-            self.tickets += 1;
-            let mut next = self.forest.begin_scan(Ticket(self.tickets), true);
+            self.last_io_id += 1;
+            let mut next = self.forest.begin_scan(IoId(self.last_io_id), true);
             let mut over = false;
             while let Some(command) = next {
                 pages += 1;
@@ -242,8 +242,8 @@ fn writes_beside_a_scan_are_counted_once() {
         let mut tokens = tokens().cycle();
         let mut n = 1_000;
         for round in 0..20 {
-            fixture.tickets += 1;
-            let next = fixture.forest.begin_scan(Ticket(fixture.tickets), true);
+            fixture.last_io_id += 1;
+            let next = fixture.forest.begin_scan(IoId(fixture.last_io_id), true);
             let mut next = next.or_else(|| panic!("round {round} has nothing to scan"));
             while let Some(command) = next {
                 let mut several = || {
