@@ -16,7 +16,7 @@ use quorate_core::{
         gc_epoch::GcEpoch,
         limits::Limits,
         versions::{
-            ContextKey, ApplyOutcome, Minter, OpId, RetryStatus, VersionSet, VersionWrite, coordinate,
+            ContextKey, ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, coordinate,
         },
     },
     node::{Node, Options, StoredRing},
@@ -68,8 +68,8 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         retry: RetryStatus::No,
         now_ms: 1,
     };
-    let mut minter = Minter::new(NodeUuid::new(number), 1, 100);
-    let ApplyOutcome::Minted { version_set, .. } = coordinate(Some(state), &mut minter, write)
+    let mut dot_allocator = DotAllocator::new(NodeUuid::new(number), 1, 100);
+    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(Some(state), &mut dot_allocator, write)
     else {
         panic!("a new write creates a version");
     };

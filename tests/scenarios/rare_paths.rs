@@ -72,8 +72,8 @@ fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
     cluster.world.inject(Fault::DiskLow(a, 5_000 * MS));
     let (op, response) = cluster.put(a, KEY, None);
     assert_eq!(response.ops(), [op]);
-    let mints = |node: &usize| cluster.has_reported(*node, |it| matches!(it, Event::Minted { .. }));
-    let coordinator = (0..5).find(mints).expect("the write has a dot");
+    let allocates_dot = |node: &usize| cluster.has_reported(*node, |it| matches!(it, Event::DotAllocated { .. }));
+    let coordinator = (0..5).find(allocates_dot).expect("the write has a dot");
     assert!(![a, b, c].contains(&coordinator));
     cluster.finish();
 }
@@ -238,7 +238,7 @@ fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_c
         serials.push(cluster.start_write(fallback, op));
         cluster.wait(5);
     }
-    assert!(cluster.has_reported(fallback, |event| matches!(event, Event::Minted { .. })));
+    assert!(cluster.has_reported(fallback, |event| matches!(event, Event::DotAllocated { .. })));
     cluster.wait(200);
     cluster.world.network.restore_links();
     let Some(Response::Written(reply)) = cluster.await_admin(serials[serials.len() - 2]) else {

@@ -11,7 +11,7 @@ use quorate_sim::exhaustive_search::{
 
 /// Returns the length of the shortest history that loses a write if this rule for unique dots is left out.
 fn shortest_loss_without(rule: NewActorRule) -> usize {
-    let reports = exhaustive_search::minting(9, &[rule]);
+    let reports = exhaustive_search::dot_allocation(9, &[rule]);
     let lost = reports.lost_write();
     lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}"))
         .steps
@@ -49,7 +49,7 @@ fn without_rule_3_a_lost_key_loses_a_write() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn with_all_rules_no_short_history_loses_a_write_or_reuses_a_dot() {
-    assert_no_violation(&exhaustive_search::minting(9, &[]));
+    assert_no_violation(&exhaustive_search::dot_allocation(9, &[]));
 }
 
 #[test]

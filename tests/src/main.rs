@@ -322,7 +322,7 @@ fn exit_code(outcome: Result<bool, MutationError>) -> ExitCode {
 
 fn search_models(depth: usize) -> ExitCode {
     for (question, reports) in [
-        ("minting dots", model_check::minting(depth, &[])),
+        ("minting dots", model_check::dot_allocation(depth, &[])),
         ("repeating requests", model_check::retries(depth)),
     ] {
         print_line(&format!("{question}, depth {depth}\n{reports}"));

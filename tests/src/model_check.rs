@@ -67,7 +67,7 @@ impl fmt::Display for Reports {
 ///
 /// Never: the searches it waits for do not panic.
 #[must_use]
-pub fn minting(depth: usize, rules_off: &[NewActorRule]) -> Reports {
+pub fn dot_allocation(depth: usize, rules_off: &[NewActorRule]) -> Reports {
     let families = if rules_off.is_empty() {
         FaultFamily::FAMILIES.to_vec()
     } else {

@@ -64,7 +64,7 @@ use self::{
     io_batch_state::{Load, JobSlice},
 };
 use crate::{
-    model::{gc_epoch::GcEpoch, limits::Limits, versions::Minter},
+    model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
     storage::{
         Command, RecordKey, IoId, Unreadable,
         format::Record,
@@ -95,7 +95,7 @@ type ByIoId<T> = std::collections::HashMap<IoId, T, FxBuildHasher>;
 #[derive(Debug)]
 pub(crate) struct Replica {
     identity: Identity,
-    minter: Minter,
+    dot_allocator: DotAllocator,
     /// The GC epoch of each slot. Incoming records with a lower value are refused, because they could bring
     /// back deleted data.
     pub(crate) gc_epochs: GcEpochs,
@@ -150,7 +150,7 @@ impl Replica {
         gc_epochs: GcEpochs,
     ) -> Self {
         Self {
-            minter: Minter::new(identity.uuid, identity.lease_start, identity.lease_end),
+            dot_allocator: DotAllocator::new(identity.uuid, identity.lease_start, identity.lease_end),
             identity,
             gc_epochs,
             lifecycle: Lifecycle::Unregistered,
@@ -427,7 +427,7 @@ impl Replica {
     pub(crate) fn on_gap_opened(&mut self, io_ids: &mut u64) {
         self.clear_cache();
         // The lost records may have had the only trace of this node's latest dots.
-        self.minter.retire_actors();
+        self.dot_allocator.retire_actors();
         self.last_io_before_gap = IoId(*io_ids);
         let mut entries = std::mem::take(&mut self.active_keys);
         for (location, entry) in &mut entries {

@@ -8,7 +8,7 @@ pub(crate) mod support;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
-    model::versions::{Context, ApplyOutcome, Minter, OpId, RetryStatus, VersionWrite, coordinate},
+    model::versions::{Context, ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionWrite, coordinate},
     storage::{
         BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
         format::{self, Record},
@@ -328,8 +328,8 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTes
         now_ms: 1,
         content_type: None,
     };
-    let mut minter = Minter::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let ApplyOutcome::Minted { version_set, .. } = coordinate(None, &mut minter, write) else {
+    let mut dot_allocator = DotAllocator::new(quorate_ring::NodeUuid::new(1), 1, 9);
+    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(None, &mut dot_allocator, write) else {
         panic!("a first write is applied");
     };
     let record = format::encode(&RecordKey::first(0), &Record::of(version_set));

@@ -173,7 +173,7 @@ impl CounterClients {
     }
 
     /// Records that a node has applied an operation.
-    pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
+    pub(crate) fn record_applied(&mut self, op_id: u128, now: u64) {
         let age = self.tombstone_age;
         if let Some((increment, began)) = self.increment(op_id) {
             increment.times_applied += 1;

@@ -200,7 +200,7 @@ impl DocumentClients {
     }
 
     /// Records that a node has applied an operation, which may be a write of a document.
-    pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
+    pub(crate) fn record_applied(&mut self, op_id: u128, now: u64) {
         if let Some(&(document, write)) = self.writes_by_id.get(&op_id) {
             self.all[document].writes[write].applied.push(now);
         }

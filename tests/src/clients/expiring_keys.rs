@@ -83,7 +83,7 @@ struct ExpiringKey {
     /// The open write, after the renewal that races with it if there is one.
     pending: Vec<PendingWrite>,
     /// The ids of the open writes, in the order in which nodes have applied them.
-    minted: Vec<u128>,
+    applied_ids: Vec<u128>,
 }
 
 #[derive(Debug)]
@@ -236,13 +236,13 @@ impl ExpiringKey {
         match applied[..] {
             [write] => self.model.apply(write, during),
             [renewal, write] => {
-                let may_be_last = !has_exact_dates || self.minted.last() != Some(&self.pending[1].id);
+                let may_be_last = !has_exact_dates || self.applied_ids.last() != Some(&self.pending[1].id);
                 self.model.apply_race([renewal, write], may_be_last, during);
             }
             _ => {}
         }
         self.pending.clear();
-        self.minted.clear();
+        self.applied_ids.clear();
         Ok(())
     }
 }
@@ -271,11 +271,11 @@ impl ExpiryClients {
     }
 
     /// Records that a node has applied an operation. A forwarding node may have sent it to several.
-    pub(crate) fn minted(&mut self, id: u128) {
+    pub(crate) fn record_applied(&mut self, id: u128) {
         if let Some(number) = self.keys_by_op_id.get(&id) {
             let key = &mut self.keys[*number];
-            key.is_model_exact &= key.pending.iter().any(|sent| sent.id == id) && !key.minted.contains(&id);
-            key.minted.push(id);
+            key.is_model_exact &= key.pending.iter().any(|sent| sent.id == id) && !key.applied_ids.contains(&id);
+            key.applied_ids.push(id);
         }
     }
 
@@ -315,7 +315,7 @@ impl World {
             is_model_exact: true,
             began_ms: 0,
             pending: Vec::new(),
-            minted: Vec::new(),
+            applied_ids: Vec::new(),
         });
     }
 

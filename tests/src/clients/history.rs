@@ -82,7 +82,7 @@ pub enum IdReuse {
     Tried,
     /// A node created a version under the operation id after its reuse, so that version may belong to either
     /// write.
-    Minted,
+    Applied,
 }
 
 /// A put or delete.

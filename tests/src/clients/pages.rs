@@ -30,7 +30,7 @@ pub struct PageClients {
     /// The pages that have no reply yet, by the serial numbers of their requests.
     in_flight: BTreeMap<u64, OpenPage>,
     /// The write of each version that any node has created, in order.
-    pub(crate) minted: Vec<OpIndex>,
+    pub(crate) applied: Vec<OpIndex>,
     /// How many writes pages have applied or may have applied, and what has raced with them.
     pub(crate) counts: BTreeMap<&'static str, u64>,
     rng: Rng,
@@ -39,15 +39,15 @@ pub struct PageClients {
 #[derive(Debug)]
 struct OpenPage {
     attempts: Vec<Attempt>,
-    /// The length of [`PageClients::minted`] when the page was sent.
-    minted_before: usize,
+    /// The length of [`PageClients::applied`] when the page was sent.
+    applied_before: usize,
 }
 
 impl PageClients {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             in_flight: BTreeMap::new(),
-            minted: Vec::new(),
+            applied: Vec::new(),
             counts: BTreeMap::new(),
             rng: Rng::new(seed, 0x0c7a),
         }
@@ -129,12 +129,12 @@ impl World {
             Call::Admin,
             Request::Page(page),
         );
-        let minted_before = self.pages.minted.len();
+        let applied_before = self.pages.applied.len();
         self.pages.in_flight.insert(
             page.serial,
             OpenPage {
                 attempts,
-                minted_before,
+                applied_before,
             },
         );
         self.send_request(page);
@@ -171,7 +171,7 @@ impl World {
             panic!("a page consists of writes")
         };
         let key = self.history.op(index).key;
-        let has_rival = self.pages.minted[page.minted_before..]
+        let has_rival = self.pages.applied[page.applied_before..]
             .iter()
             .any(|other| *other != index && self.history.op(*other).key == key);
         for (name, applies) in [

@@ -262,7 +262,7 @@ impl RestoreClient {
     }
 
     /// Records that a node has applied an operation.
-    pub(crate) fn minted(&mut self, record: &RecordKey, id: u128) {
+    pub(crate) fn record_applied(&mut self, record: &RecordKey, id: u128) {
         let name = str::from_utf8(&record.key).unwrap_or_default();
         if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<usize>)
             && let Some(key) = self.keys.get_mut(number)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Context, ApplyOutcome, Minter, OpId, MergeOutcome, RetryStatus, NewActorRule, Stamp, VersionSet, VersionVector,
+    Context, ApplyOutcome, DotAllocator, OpId, MergeOutcome, RetryStatus, NewActorRule, Stamp, VersionSet, VersionVector,
     VersionWrite, coordinate, coordinate_with_rule, receive, receive_with_rule, actor_rules,
 };
 use quorate_ring::NodeUuid;
@@ -268,13 +268,13 @@ impl ModelState {
             request.stamp = (stamp_ms != 0).then(|| Stamp::at_ms(stamp_ms.into()));
             request.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
             let outcome = if setting.rules_off.is_empty() {
-                coordinate(local, &mut minter(at, node), request)
+                coordinate(local, &mut dot_allocator(at, node), request)
             } else {
                 let vector = local.map(VersionSet::version_vector);
                 let rule = new_epoch_rule(setting, at, node, vector, &request.context.vector);
-                coordinate_with_rule(rule, local, &mut minter(at, node), request)
+                coordinate_with_rule(rule, local, &mut dot_allocator(at, node), request)
             };
-            let ApplyOutcome::Minted {
+            let ApplyOutcome::NewVersion {
                 version_set, rule, ..
             } = outcome
             else {
@@ -306,9 +306,9 @@ impl ModelState {
                 .expect("only states are sent")
                 .clone();
             let outcome = if setting.rules_off.contains(&NewActorRule::ReceivedOwnDot) {
-                receive_with_rule(None, local, incoming, &mut minter(at, node))
+                receive_with_rule(None, local, incoming, &mut dot_allocator(at, node))
             } else {
-                receive(local, incoming, &mut minter(at, node))
+                receive(local, incoming, &mut dot_allocator(at, node))
             };
             let MergeOutcome {
                 version_set,
@@ -393,12 +393,12 @@ fn uuid(node: usize) -> NodeUuid {
 
 /// Returns a node's generator of dots, which continues after the dot epochs (actor ids) that its process has
 /// used.
-fn minter(at: usize, node: ModelNode) -> Minter {
-    let mut minter = Minter::new(uuid(at), node.boot_epoch.into(), u64::MAX);
+fn dot_allocator(at: usize, node: ModelNode) -> DotAllocator {
+    let mut dot_allocator = DotAllocator::new(uuid(at), node.boot_epoch.into(), u64::MAX);
     for _ in node.boot_epoch..node.next_epoch {
-        minter.allocate_epoch().expect("the lease has no end here");
+        dot_allocator.allocate_epoch().expect("the lease has no end here");
     }
-    minter
+    dot_allocator
 }
 
 fn request(write: usize, context: Context) -> VersionWrite {

@@ -22,7 +22,7 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    ApplyOutcome, Minter, OpId, RetryStatus, VersionSet, VersionWrite, coordinate, receive,
+    ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, coordinate, receive,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -388,7 +388,7 @@ impl GcSearch {
             .pool
             .memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
                 let [local, incoming] = ids.map(|id| pool.version_set(id));
-                let received = receive(local, incoming?.clone(), &mut minter(to, node.epochs));
+                let received = receive(local, incoming?.clone(), &mut dot_allocator(to, node.epochs));
                 let received = received.expect("there are epochs left");
                 let events = ids.map(|id| pool.writes(id));
                 Some((
@@ -426,9 +426,9 @@ impl GcSearch {
                 now_ms: 0,
                 content_type: None,
             };
-            let ApplyOutcome::Minted {
+            let ApplyOutcome::NewVersion {
                 version_set, rule, ..
-            } = coordinate(local, &mut minter(node, epochs), write)
+            } = coordinate(local, &mut dot_allocator(node, epochs), write)
             else {
                 return None;
             };
@@ -471,12 +471,12 @@ impl GcState {
 }
 
 /// Returns the generator of dots for a node that has already started `used` dot epochs (actor ids).
-fn minter(node: u8, used: u8) -> Minter {
-    let mut minter = Minter::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
+fn dot_allocator(node: u8, used: u8) -> DotAllocator {
+    let mut dot_allocator = DotAllocator::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
-        minter.allocate_epoch().expect("a hundred epochs");
+        dot_allocator.allocate_epoch().expect("a hundred epochs");
     }
-    minter
+    dot_allocator
 }
 
 /// Returns the steps that lead from the initial state to the last state found.

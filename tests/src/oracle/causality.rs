@@ -25,7 +25,7 @@ pub struct CausalityOracle {
 }
 
 /// Records a dot that a node has minted, and checks that no other operation has the same dot.
-pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
+pub fn check_unique_dot(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
     if let Some(before) = history.dots[index_of(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
         return Err(Violation::new(GUARANTEE, at, detail));

@@ -122,8 +122,8 @@ pub fn check_rejection(
 /// Returns false if any write to the key is a delete, has a ttl, or got several dots.
 fn saw_all_writes(history: &mut History, index: OpIndex) -> bool {
     history.visit_ancestors(&[index], |_, _| true);
-    let mut minted = history.dots[index_of(history.op(index).key)].values();
-    minted.all(|&other| {
+    let mut applied = history.dots[index_of(history.op(index).key)].values();
+    applied.all(|&other| {
         let op = history.op(other);
         history.was_visited(other) && !op.may_vanish() && op.dots.len() == 1
     })

@@ -11,7 +11,7 @@ use crate::clients::history::{History, OpIndex};
 const GUARANTEE: &str = "contexts (P1, P2, W20)";
 
 /// Checks that an operation that got a dot carries no forged context.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
+pub fn check_not_forged(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).forged_context.is_none() {
         return Ok(());
     }

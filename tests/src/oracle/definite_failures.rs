@@ -32,7 +32,7 @@ pub fn check_rejection(history: &mut History, index: OpIndex, code: ErrorCode, a
 }
 
 /// Checks that no node creates a version (dot) for a write that was reported to its client as not applied.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
+pub fn check_not_rejected(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");
         return Err(Violation::new(GUARANTEE, at, detail));

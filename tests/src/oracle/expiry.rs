@@ -44,7 +44,7 @@ pub fn check_read(
         if op
             .expires
             .is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
-            && !excuse_if(op.reuse == IdReuse::Minted, GUARANTEE, "two values have one id")
+            && !excuse_if(op.reuse == IdReuse::Applied, GUARANTEE, "two values have one id")
         {
             return violation(index, "is shown after its time");
         }

@@ -86,7 +86,7 @@ pub fn check_reused_id(history: &History, index: OpIndex, is_disturbed: bool, at
 pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     let ops = listing.ops.iter().copied();
     let mut ops: Vec<_> = ops
-        .filter(|&op| history.op(op).reuse != IdReuse::Minted)
+        .filter(|&op| history.op(op).reuse != IdReuse::Applied)
         .collect();
     ops.sort_unstable();
     if let Some([twice, _]) = ops.windows(2).find(|pair| pair[0] == pair[1]) {

@@ -236,7 +236,7 @@ impl World {
             };
             // A client that sends another value under the same id may have replaced the first.
             !history.op(op).may_vanish()
-                && history.op(op).reuse != IdReuse::Minted
+                && history.op(op).reuse != IdReuse::Applied
                 && !history.was_seen(op)
                 && !history.dots[index_of(read.key)].values().any(outranks)
         };

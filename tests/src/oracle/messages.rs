@@ -79,7 +79,7 @@ pub struct MessageOracle {
     processes: BTreeMap<usize, ProcessState>,
     votes: VoteOracle,
     /// For each write: the node that created its dot; `None` if several nodes did.
-    minters: BTreeMap<OpIndex, Option<usize>>,
+    coordinators: BTreeMap<OpIndex, Option<usize>>,
     /// When a node last lost its data directory, or the identity stored there.
     pub(crate) lost_at: BTreeMap<usize, u64>,
 }
@@ -95,14 +95,14 @@ impl MessageOracle {
     }
 
     /// Records that a node has minted a version for an operation.
-    pub fn minted(&mut self, node: usize, index: OpIndex) {
-        let minter = self.minters.entry(index).or_insert(Some(node));
-        *minter = minter.filter(|known| *known == node);
+    pub fn record_applied(&mut self, node: usize, index: OpIndex) {
+        let coordinator = self.coordinators.entry(index).or_insert(Some(node));
+        *coordinator = coordinator.filter(|known| *known == node);
     }
 
     /// Returns whether `node`, and no other node, has created a version for an operation.
-    pub(crate) fn is_only_minter(&self, node: usize, index: OpIndex) -> bool {
-        self.minters.get(&index) == Some(&Some(node))
+    pub(crate) fn is_sole_coordinator(&self, node: usize, index: OpIndex) -> bool {
+        self.coordinators.get(&index) == Some(&Some(node))
     }
 
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
@@ -558,7 +558,7 @@ impl World {
         named: &[String],
     ) -> CheckResult {
         let no_loss = self.options.dir_faults == DirFaults::NONE || self.options.dir_faults.lying_disk;
-        if no_loss || !self.message_oracle.is_only_minter(node, index) {
+        if no_loss || !self.message_oracle.is_sole_coordinator(node, index) {
             return Ok(());
         }
         for name in named {

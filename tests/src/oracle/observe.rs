@@ -78,12 +78,12 @@ impl World {
     pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         self.record_event(node, event);
         match event {
-            NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
-                self.counters.minted(op.id, self.now);
-                self.counters.members.minted(key, op.id);
-                self.documents.minted(op.id, self.now);
-                self.expiring_keys.minted(op.id);
-                self.restores.minted(key, op.id);
+            NodeEvent::DotAllocated { key, op, .. } if key.bucket != self.layout.bucket => {
+                self.counters.record_applied(op.id, self.now);
+                self.counters.members.record_applied(key, op.id);
+                self.documents.record_applied(op.id, self.now);
+                self.expiring_keys.record_applied(op.id);
+                self.restores.record_applied(key, op.id);
                 false
             }
             NodeEvent::Covered(mark) => {
@@ -94,7 +94,7 @@ impl World {
                 }
                 false
             }
-            NodeEvent::Minted {
+            NodeEvent::DotAllocated {
                 key,
                 dot,
                 op,
@@ -105,7 +105,7 @@ impl World {
                     self.record_check(self.check_stamp_order(node, index, *stamp));
                     self.check_stamp(index, *stamp);
                 }
-                self.check_minted(node, &key.key, *dot, *op);
+                self.check_allocated_dot(node, &key.key, *dot, *op);
                 false
             }
             NodeEvent::StoreFailed { .. } => true,
@@ -227,14 +227,14 @@ impl World {
     }
 
     /// Checks the dot that a node gave to an operation.
-    fn check_minted(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
+    fn check_allocated_dot(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
         let Some(index) = self.history.find_by_id(op.id) else {
             let detail = format!("a dot was minted for {op:?}, nobody's operation");
             self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
             return;
         };
-        self.message_oracle.minted(node, index);
-        self.pages.minted.push(index);
+        self.message_oracle.record_applied(node, index);
+        self.pages.applied.push(index);
         self.record_expiry_window(index);
         let number = self.history.op(index).key;
         let is_owner = self.layout.owners[index_of(number)].contains(&node);
@@ -247,15 +247,15 @@ impl World {
             let detail = format!("{index:?} was minted for {key:?}");
             self.record_check(Err(Violation::new("no phantom (P8)", at, detail)));
         }
-        let result = definite_failures::minted(&self.history, index, at);
+        let result = definite_failures::check_not_rejected(&self.history, index, at);
         self.record_check(result);
-        let result = contexts::minted(&self.history, index, at);
+        let result = contexts::check_not_forged(&self.history, index, at);
         self.record_check(result);
         let op = &mut self.history.ops[index.index()];
         if op.reuse == IdReuse::Tried {
-            op.reuse = IdReuse::Minted;
+            op.reuse = IdReuse::Applied;
         }
-        let result = causality::minted(&mut self.history, number, dot, index, at);
+        let result = causality::check_unique_dot(&mut self.history, number, dot, index, at);
         self.record_check(result);
     }
 
@@ -438,7 +438,7 @@ impl World {
         let mut ops = Vec::with_capacity(versions.len());
         for version in versions {
             let index = phantom_values::identify_write(&self.history, key, version, with_value, at)?;
-            phantom_values::minted(&self.history, index, at)?;
+            phantom_values::check_has_dot(&self.history, index, at)?;
             ops.push(index);
         }
         let listing = SiblingList { key, at, ops };

@@ -35,14 +35,14 @@ pub fn identify_write(
         return Err(violation(&format!("{index:?} is not of that kind")));
     }
     if !version.tombstone
-        && op.reuse != IdReuse::Minted
+        && op.reuse != IdReuse::Applied
         && version.content_type != index.content_type()
     {
         return Err(violation(&format!("{index:?} wrote another content type")));
     }
     match &version.value {
         Some(_) if op.delete => Err(violation("a tombstone with a value")),
-        Some(_) if version.value != op.value && op.reuse != IdReuse::Minted => {
+        Some(_) if version.value != op.value && op.reuse != IdReuse::Applied => {
             Err(violation(&format!("{index:?} wrote other bytes")))
         }
         None if with_value && !op.delete => Err(violation(&format!("{index:?} lost its value"))),
@@ -51,7 +51,7 @@ pub fn identify_write(
 }
 
 /// Checks that a write which appears in an answer was given a dot by some node.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
+pub fn check_has_dot(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).dots.is_empty() {
         let detail = format!("{index:?} is listed, and no node has minted it");
         return Err(Violation::new(GUARANTEE, at, detail));

@@ -30,7 +30,7 @@ impl World {
 
     /// Records the cluster's time at which a node has minted a dot, if that need not be the true time.
     pub(crate) fn record_cluster_time(&mut self, node: usize, machine: &Node, event: &Event) {
-        if let Event::Minted { op, .. } = event
+        if let Event::DotAllocated { op, .. } = event
             && self.may_most_clocks_be_wrong()
             && let Some(index) = self.history.find_by_id(op.id)
             && let Some(ms) = machine

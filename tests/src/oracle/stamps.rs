@@ -56,7 +56,7 @@ pub struct Stamps {
 
 /// A dot that a node minted with a last-write-wins timestamp.
 #[derive(Clone, Copy, Debug)]
-pub struct Minted {
+pub struct TimestampedWrite {
     /// The operation that got the dot.
     pub op: OpIndex,
     /// The timestamp of the new version.
@@ -87,10 +87,10 @@ impl Stamps {
     }
 
     /// Checks the last-write-wins timestamp that a node has given to a write.
-    pub fn minted(&mut self, history: &History, minted: &Minted, at: u64) -> CheckResult {
-        let Minted {
+    pub fn check_timestamp(&mut self, history: &History, write: &TimestampedWrite, at: u64) -> CheckResult {
+        let TimestampedWrite {
             op: index, stamp, ..
-        } = *minted;
+        } = *write;
         let op = history.op(index);
         let known = &mut self.keys[index_of(op.key)];
         let before = known.greatest;
@@ -106,7 +106,7 @@ impl Stamps {
             let detail = format!("{index:?} is stamped {stamp}, and its author had seen {floor}");
             return Err(Violation::new(GUARANTEE, at, detail));
         }
-        let Some(time_ms) = minted.time_ms else {
+        let Some(time_ms) = write.time_ms else {
             return Ok(());
         };
         let most = before.map_or(0, Stamp::ms).max(time_ms) + ROUNDING_MS;
@@ -126,7 +126,7 @@ impl Stamps {
             return Ok(());
         };
         let other = history.op(last);
-        let is_late = op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !minted.reads_first;
+        let is_late = op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !write.reads_first;
         let winner = other.stamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).stamps).max();
@@ -148,7 +148,7 @@ impl Stamps {
 }
 
 /// Checks that an acknowledged write has not lost against a version that its author had seen. Unlike
-/// [`Stamps::minted`], this does not rely on the timestamp that the node reports.
+/// [`Stamps::check_timestamp`], this does not rely on the timestamp that the node reports.
 pub(super) fn check_beats_context(
     history: &History,
     index: OpIndex,

@@ -16,7 +16,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// This node coordinated a write, and created the dot of its new version.
-    Minted {
+    DotAllocated {
         /// The record's key.
         key: RecordKey,
         /// The dot of the new version.

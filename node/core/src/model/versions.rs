@@ -25,7 +25,7 @@ pub(crate) mod codec;
 mod context;
 mod digest;
 mod dot;
-mod mint;
+mod dot_allocation;
 pub mod mode;
 mod retry;
 pub mod actor_rules;
@@ -43,8 +43,8 @@ pub(crate) use version_set::RecentOps;
 
 pub use context::{BadContext, Context, ContextKey, SEEN_OPS_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
-pub use mint::{
-    ApplyOutcome, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, MergeOutcome, VersionWrite,
+pub use dot_allocation::{
+    ApplyOutcome, EPOCH_LEASE, LeaseExhausted, DotAllocator, ReceiveError, MergeOutcome, VersionWrite,
     coordinate, coordinate_with_rule, receive, receive_with_rule,
 };
 pub use mode::{counter, strong};

@@ -43,7 +43,7 @@ use crate::{
         limits::Limits,
         versions::{
             ContextKey, VersionSet, VersionVector,
-            tests::sample::{minter, put},
+            tests::sample::{dot_allocator, put},
         },
     },
     node::{Node, Options, StoredRing},
@@ -680,7 +680,7 @@ impl Fixture {
 
     /// Builds the encoded record of a key as it would be after one write on another replica.
     pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
-        let version_set = put(None, &mut minter(9), 9, &[], Some(value));
+        let version_set = put(None, &mut dot_allocator(9), 9, &[], Some(value));
         record(&self.record_key(key), version_set)
     }
 

@@ -91,7 +91,7 @@ impl Replica {
         let has_one_op = !matches!(intent.effect, WriteEffect::Restore(_));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_effect(location, seen, intent)? {
-            ApplyOutcome::Minted {
+            ApplyOutcome::NewVersion {
                 dot,
                 version_set,
                 rule,
@@ -167,15 +167,15 @@ impl Replica {
     ) -> Result<ApplyOutcome, Rejection> {
         let write = intent.write;
         let admission = &intent.admission;
-        let minter = &mut self.minter;
+        let allocator = &mut self.dot_allocator;
         match intent.effect {
-            WriteEffect::AddSibling => siblings::put(local, minter, write, admission),
-            WriteEffect::UpdateSiblings => siblings::renewal::put_keeping_expiry(local, minter, write, admission),
-            WriteEffect::Renew => siblings::renewal::renew(local, minter, write, admission),
-            WriteEffect::AddSetMember => set::add(local, minter, write, admission),
-            WriteEffect::Overwrite => lww::put(local, minter, write, admission),
+            WriteEffect::AddSibling => siblings::put(local, allocator, write, admission),
+            WriteEffect::UpdateSiblings => siblings::renewal::put_keeping_expiry(local, allocator, write, admission),
+            WriteEffect::Renew => siblings::renewal::renew(local, allocator, write, admission),
+            WriteEffect::AddSetMember => set::add(local, allocator, write, admission),
+            WriteEffect::Overwrite => lww::put(local, allocator, write, admission),
             WriteEffect::EditDocument(edit) => {
-                document::write::apply(local, minter, write, admission, edit)
+                document::write::apply(local, allocator, write, admission, edit)
             }
             WriteEffect::Increment(increment) => {
                 self.apply_counter_write(location, local, &write, admission, Some(increment))
@@ -200,7 +200,7 @@ impl Replica {
         admission.check(local, write)?;
         let gc_epoch = self.gc_epoch(location.key.token);
         self.counters
-            .apply(&mut self.minter, location, gc_epoch, local, write, increment)
+            .apply(&mut self.dot_allocator, location, gc_epoch, local, write, increment)
     }
 
     /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
@@ -212,9 +212,9 @@ impl Replica {
         incoming: VersionSet,
     ) -> Result<MergeOutcome, ReceiveError> {
         if location.is_hint() && incoming.counter().is_some() {
-            return receive_with_rule(None, local, incoming, &mut self.minter);
+            return receive_with_rule(None, local, incoming, &mut self.dot_allocator);
         }
-        receive(local, incoming, &mut self.minter)
+        receive(local, incoming, &mut self.dot_allocator)
     }
 
     /// Replaces all values of a key with those from a backup.
@@ -233,9 +233,9 @@ impl Replica {
         // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
         write.sent_ms = None;
         match &payload.restore_as {
-            RestoreAs::Versions => Ok(payload.put_versions(local, &mut self.minter, write)),
+            RestoreAs::Versions => Ok(payload.put_versions(local, &mut self.dot_allocator, write)),
             RestoreAs::Document(layers) => {
-                payload.put_document(local, &mut self.minter, &write, layers)
+                payload.put_document(local, &mut self.dot_allocator, &write, layers)
             }
             RestoreAs::Counter(increment) => {
                 let cleared = local

@@ -13,7 +13,7 @@ use crate::model::{
     gc_epoch::GcEpoch,
     limits::Limits,
     versions::{
-        Actor, ApplyOutcome, Dot, Minter, NewActorRule, VersionSet, VersionWrite,
+        Actor, ApplyOutcome, Dot, DotAllocator, NewActorRule, VersionSet, VersionWrite,
         counter::{AckState, Counter, CounterRejection, IncrementArgs, WindowEnd, Increment},
     },
 };
@@ -46,7 +46,7 @@ impl Counters {
     /// Applies an increment, or a delete if there is no `args`, to the merged state of the key.
     pub(super) fn apply(
         &mut self,
-        minter: &mut Minter,
+        allocator: &mut DotAllocator,
         location: &Location,
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
@@ -78,7 +78,7 @@ impl Counters {
         admitted.map_err(Rejection::from)?;
         if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
             // No increment leaves the list of a shard that has ended.
-            minter.retire_actors();
+            allocator.retire_actors();
             self.unacknowledged.clear();
         }
         counter.expire(write.now_ms);
@@ -86,7 +86,7 @@ impl Counters {
             counter.new_window_end(write.now_ms, args.lifetime)
         });
         let (actor, rule) =
-            self.choose_actor(minter, location, gc_epoch, local, &counter, new_end)?;
+            self.choose_actor(allocator, location, gc_epoch, local, &counter, new_end)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
@@ -120,7 +120,7 @@ impl Counters {
                 .record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::of_counter(counter);
-        Ok(ApplyOutcome::Minted {
+        Ok(ApplyOutcome::NewVersion {
             dot,
             version_set,
             rule,
@@ -130,7 +130,7 @@ impl Counters {
     /// Returns the actor of a write that must end by `new_end`, and why it is a new one.
     fn choose_actor(
         &self,
-        minter: &mut Minter,
+        allocator: &mut DotAllocator,
         location: &Location,
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
@@ -147,7 +147,7 @@ impl Counters {
         } else {
             local.map(VersionSet::version_vector)
         };
-        let uuid = minter.uuid();
+        let uuid = allocator.uuid();
         let vector = vector.filter(|vector| {
             let (epoch, _) = vector.newest_entry_of(uuid);
             let actor = Actor { uuid, epoch };
@@ -156,7 +156,7 @@ impl Counters {
                 counter.nears_duplicate_limit(actor, |dot| self.increment_outcome(dot));
             !nears_limit && !counter.shard_ends_after(actor, new_end)
         });
-        let actor = minter.actor_for_write(vector);
+        let actor = allocator.actor_for_write(vector);
         actor.map_err(|_| Rejection::Limit(Limit::EpochLease))
     }
 

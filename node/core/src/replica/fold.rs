@@ -15,8 +15,8 @@ impl Replica {
     /// Returns a number for a round of folding that this data directory has never used, and that is higher
     /// than all that it has. `None` if there is none now.
     pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
-        let is_own = self.minter.uuid() == self.identity.uuid;
-        is_own.then(|| self.minter.allocate_epoch().ok())?
+        let is_own = self.dot_allocator.uuid() == self.identity.uuid;
+        is_own.then(|| self.dot_allocator.allocate_epoch().ok())?
     }
 
     /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
@@ -28,7 +28,7 @@ impl Replica {
         vote: &FoldVote,
     ) -> JobWait {
         let base = &vote.base;
-        let uuid = self.minter.uuid();
+        let uuid = self.dot_allocator.uuid();
         self.update_intact_counter(entry, location, caller, |counter| {
             let is_counting = counter
                 .newest_actor_of(uuid)

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     model::{
         limits::Limits,
-        versions::{EPOCH_LEASE, Minter},
+        versions::{EPOCH_LEASE, DotAllocator},
     },
     storage::{
         Command,
@@ -34,20 +34,20 @@ impl Replica {
     }
 
     /// Makes this replica mint dots under a temporary node UUID, which only this process uses.
-    pub(crate) fn mint_under_temporary_uuid(&mut self, uuid: NodeUuid) {
-        self.minter = Minter::new(uuid, 1, TEMPORARY_EPOCHS_END);
+    pub(crate) fn use_temporary_uuid(&mut self, uuid: NodeUuid) {
+        self.dot_allocator = DotAllocator::new(uuid, 1, TEMPORARY_EPOCHS_END);
     }
 
     /// Switches to minting dots under the data directory's UUID. This process must not have used it yet.
-    pub(crate) fn mint_under_stored_uuid(&mut self) {
+    pub(crate) fn use_stored_uuid(&mut self) {
         let Identity {
             uuid,
             lease_start,
             lease_end,
             ..
         } = self.identity;
-        if self.minter.uuid() != uuid {
-            self.minter = Minter::new(uuid, lease_start, lease_end);
+        if self.dot_allocator.uuid() != uuid {
+            self.dot_allocator = DotAllocator::new(uuid, lease_start, lease_end);
         }
     }
 
@@ -108,7 +108,7 @@ impl Replica {
         if self.is_extending_lease {
             return;
         }
-        let Some(end) = self.minter.next_lease_end() else {
+        let Some(end) = self.dot_allocator.next_lease_end() else {
             return;
         };
         self.is_extending_lease = true;
@@ -130,8 +130,8 @@ impl Replica {
         self.is_extending_lease = false;
         if self.identity.uuid == uuid {
             self.identity.lease_end = end;
-            if self.minter.uuid() == uuid {
-                self.minter.extend_lease(end);
+            if self.dot_allocator.uuid() == uuid {
+                self.dot_allocator.extend_lease(end);
             }
         }
     }

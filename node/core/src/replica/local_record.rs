@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn a_value_is_in_memory_once() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
-        let version_set = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
+        let version_set = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("value"));
         let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
             panic!("a record is held");
         };

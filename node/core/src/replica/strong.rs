@@ -60,8 +60,8 @@ impl Replica {
         Ok(Round {
             stamp: Stamp::new(stamp),
             actor: Actor {
-                uuid: self.minter.uuid(),
-                epoch: self.minter.allocate_epoch()?,
+                uuid: self.dot_allocator.uuid(),
+                epoch: self.dot_allocator.allocate_epoch()?,
             },
         })
     }
@@ -274,7 +274,7 @@ impl Replica {
         };
         let round = ballot.round;
         let own =
-            round.actor.uuid == self.minter.uuid() && self.minter.boot_epoch() <= round.actor.epoch;
+            round.actor.uuid == self.dot_allocator.uuid() && self.dot_allocator.boot_epoch() <= round.actor.epoch;
         let accepted = AcceptorState {
             promised: round,
             accepted: true,

@@ -169,7 +169,7 @@ impl Replica {
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
     pub(crate) fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
-        self.minter.retire_actors();
+        self.dot_allocator.retire_actors();
         let WritePurpose::Records { records, .. } = self.release_write(io_id) else {
             self.is_extending_lease = false;
             return;

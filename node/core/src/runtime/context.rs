@@ -114,7 +114,7 @@ impl SharedState {
         let identity = options.identity;
         let durable = options.durable_writes;
         let mut replica = Replica::new(identity, durable, &options.limits, gc_epochs);
-        replica.mint_under_temporary_uuid(NodeUuid::new(rng.random()));
+        replica.use_temporary_uuid(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
             replica,

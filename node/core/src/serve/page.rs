@@ -140,7 +140,7 @@ enum PagePhase {
     /// The replicas look for the keys. Their answers are too old from this instant on.
     CheckingAbsence(AbsenceCheck, Instant),
     /// The local replica has yet to create or reject this many versions.
-    Minting(usize),
+    CreatingVersions(usize),
     Replicating,
 }
 
@@ -280,11 +280,11 @@ impl PageOp {
             PagePhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
                 if is_complete || self.has_waited_enough(cx, Entry::has_read_quorum) {
-                    cx.batch_jobs(|cx| self.mint(cx));
+                    cx.batch_jobs(|cx| self.create_versions(cx));
                     return self.advance(cx);
                 }
             }
-            PagePhase::Minting(0) => {
+            PagePhase::CreatingVersions(0) => {
                 self.replicate(cx);
                 return self.advance(cx);
             }
@@ -294,7 +294,7 @@ impl PageOp {
                     return self.finish(cx);
                 }
             }
-            PagePhase::CheckingAbsence(..) | PagePhase::Minting(_) => {}
+            PagePhase::CheckingAbsence(..) | PagePhase::CreatingVersions(_) => {}
         }
         self.wait()
     }
@@ -313,7 +313,7 @@ impl PageOp {
     }
 
     /// Creates the versions. The keys are idle and need no read, so no job can be left waiting in a queue.
-    fn mint(&mut self, cx: &mut Cx<'_>) {
+    fn create_versions(&mut self, cx: &mut Cx<'_>) {
         let PagePhase::CheckingAbsence(lookup, _) = &self.phase else {
             return;
         };
@@ -340,12 +340,12 @@ impl PageOp {
             entry.acks.clear();
         }
         self.stragglers_until = None;
-        self.phase = PagePhase::Minting(self.open_jobs);
+        self.phase = PagePhase::CreatingVersions(self.open_jobs);
     }
 
     fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &JobResult) {
         let entry = &mut self.entries[index];
-        if let PagePhase::Minting(left) = &mut self.phase
+        if let PagePhase::CreatingVersions(left) = &mut self.phase
             && entry.record.is_empty()
         {
             *left -= 1;
@@ -358,7 +358,7 @@ impl PageOp {
             entry.record = stored.bytes.clone();
             let state = &stored.record.version_set;
             if let Some(dot) = *dot {
-                cx.out.event(Event::Minted {
+                cx.out.event(Event::DotAllocated {
                     key: entry.write.record_key.clone(),
                     dot,
                     op: entry.write.op,
@@ -415,11 +415,11 @@ impl PageOp {
 
     fn finish(&self, cx: &mut Cx<'_>) -> Flow {
         let mut outcomes = vec![PageOutcome::Skipped; self.count];
-        let has_minted = !matches!(self.phase, PagePhase::CheckingAbsence(..));
+        let has_versions = !matches!(self.phase, PagePhase::CheckingAbsence(..));
         for entry in self
             .entries
             .iter()
-            .filter(|entry| has_minted && !entry.is_skipped)
+            .filter(|entry| has_versions && !entry.is_skipped)
         {
             let (outcome, ack) = if entry.has_write_quorum() {
                 let holders = entry
@@ -489,7 +489,7 @@ impl Operation for PageOp {
             .map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
             PagePhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
-            PagePhase::Minting(_) | PagePhase::Replicating => self.copies.wait(until),
+            PagePhase::CreatingVersions(_) | PagePhase::Replicating => self.copies.wait(until),
         }
     }
 

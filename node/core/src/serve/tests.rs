@@ -32,7 +32,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{minter, put},
+        versions::tests::sample::{dot_allocator, put},
     },
     node::fixture::{Fixture, node, record, record_key, stable_config},
     storage::{Table, gc_epochs::slot_of},
@@ -386,8 +386,8 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.hold_disk();
     fixture.adopt(&stable_config(&fixture.config(), &[1, 2, 3]));
-    let first = put(None, &mut minter(9), 1, &[], Some("first"));
-    let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
+    let first = put(None, &mut dot_allocator(9), 1, &[], Some("first"));
+    let second = put(Some(&first), &mut dot_allocator(8), 2, &[], Some("second"));
     let record_key = fixture.record_key(&key);
     let state = |version_set| ReplicaState::Present(record(&record_key, version_set));
     fixture.receive_from(from, fetch_reply(id, state(first)));

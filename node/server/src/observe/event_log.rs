@@ -14,7 +14,7 @@ use super::metrics::Metrics;
 #[expect(clippy::too_many_lines, reason = "one arm for each event")]
 pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::Minted { .. } => _ = metrics.minted.inc(),
+        Event::DotAllocated { .. } => _ = metrics.dots_allocated.inc(),
         Event::CorruptRecord { key } => {
             metrics.corrupt_records.inc();
             let bucket = key.bucket.0;

@@ -131,7 +131,7 @@ pub(crate) struct Metrics {
     pub(crate) corrupt_records: Counter,
     pub(crate) corruption_findings: Gauge,
     pub(crate) identity_fenced: Counter,
-    pub(crate) minted: Counter,
+    pub(crate) dots_allocated: Counter,
     pub(crate) corrupt_messages: Counter,
     pub(crate) clocks_corrected: Counter,
     pub(crate) stamps_ahead: Counter,
@@ -253,7 +253,7 @@ impl Metrics {
                 "identity_fenced",
                 "Times that this data directory was found restored, rolled back or copied",
             ),
-            minted: counter("dots_minted", "Versions created by this node"),
+            dots_allocated: counter("dots_minted", "Versions created by this node"),
             corrupt_messages: counter(
                 "peer_messages_damaged",
                 "Corrupt records received from peers",

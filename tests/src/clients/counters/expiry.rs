@@ -34,7 +34,7 @@ impl World {
         if matches!(event, Event::RingChanged { .. }) {
             self.counters.adopted_at.insert(node, self.now);
         }
-        let Event::Minted {
+        let Event::DotAllocated {
             op, window_end: Some(end), ..
         } = event
         else {

@@ -70,7 +70,7 @@ impl SetMembers {
     }
 
     /// Records that a node has applied an operation to a record, which may be a member.
-    pub(crate) fn minted(&mut self, key: &RecordKey, op_id: u128) {
+    pub(crate) fn record_applied(&mut self, key: &RecordKey, op_id: u128) {
         for added in self
             .member_for(key)
             .into_iter()

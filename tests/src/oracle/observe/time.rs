@@ -20,7 +20,7 @@ impl World {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
-        let minted = stamps::Minted {
+        let write = stamps::TimestampedWrite {
             reads_first: (is_strict || op.condition != Condition::None)
                 && op.stamps.is_empty()
                 && self.options.sites.client_sites.len() < 2,
@@ -28,7 +28,7 @@ impl World {
             stamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
-        let result = self.stamps.minted(&self.history, &minted, self.now);
+        let result = self.stamps.check_timestamp(&self.history, &write, self.now);
         self.record_check(result);
         self.history.ops[index.index()].stamps.push(stamp);
     }

@@ -21,7 +21,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{minter, put},
+        versions::tests::sample::{dot_allocator, put},
     },
     node::fixture::{Fixture, node},
     storage::{
@@ -158,7 +158,7 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let written = fixture.put("cart", |write| write.w = Some(1));
     fixture.expect_written(written);
     let record_key: RecordKey = fixture.record_key("cart");
-    let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
+    let theirs = put(None, &mut dot_allocator(9), 9, &[], Some("theirs"));
     let vector = theirs.version_vector().clone();
     let entry = LeafKey {
         record_key: record_key.clone(),

@@ -21,7 +21,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{minter, put},
+        versions::tests::sample::{dot_allocator, put},
     },
     node::fixture::{Fixture, moving_config, node, stable_config},
     storage::Table,
@@ -55,7 +55,7 @@ fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>)
 }
 
 fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
-    let written = put(None, &mut minter(9), 9, &[], Some("value"));
+    let written = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
     let verdicts = verdicts
         .into_iter()
         .map(|verdict| (verdict, written.version_vector().clone()))

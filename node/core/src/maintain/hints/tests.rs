@@ -21,7 +21,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             VersionVector,
-            tests::sample::{minter, put},
+            tests::sample::{dot_allocator, put},
         },
     },
     node::fixture::{Fixture, node, record, stable_config},
@@ -65,7 +65,7 @@ fn deliver(fixture: &mut Fixture, vector: &VersionVector) -> Vec<NodeId> {
 
 /// The version vector of the hint that [`hint_holder`] has.
 fn hint_vector() -> VersionVector {
-    let hinted = put(None, &mut minter(9), 9, &[], Some("kept"));
+    let hinted = put(None, &mut dot_allocator(9), 9, &[], Some("kept"));
     hinted.version_vector().clone()
 }
 
@@ -132,7 +132,7 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
     fixture.advance_ms(500);
     let (to, id) = fixture.take_handoffs()[0];
     let record_key = fixture.record_key(&key);
-    let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
+    let newer = put(None, &mut dot_allocator(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
         record: record(&record_key, newer),
@@ -278,7 +278,7 @@ fn without_disk_space_a_node_keeps_only_deletes_for_others() {
     });
     for (value, expected) in [(Some("value"), 0), (None, 1)] {
         let record_key = fixture.record_key(&key);
-        let version = put(None, &mut minter(9), 9, &[], value);
+        let version = put(None, &mut dot_allocator(9), 9, &[], value);
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
             record: record(&record_key, version),

@@ -363,13 +363,13 @@ impl DirectoryState {
             .cluster
             .is_majority_of_site(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let mints = others.is_empty() || Registration::majority_of(others.len()) <= confirmed;
+        let may_allocate_dots = others.is_empty() || Registration::majority_of(others.len()) <= confirmed;
         let state = &mut self.registration.state;
         match state {
             State::ChangingUuid { .. } | State::Complete => {}
-            _ if accepts && mints => {
+            _ if accepts && may_allocate_dots => {
                 *state = State::Complete;
-                cx.replica.mint_under_stored_uuid();
+                cx.replica.use_stored_uuid();
             }
             _ if accepts => *state = State::Accepted,
             State::Pending if accepts_in_site => *state = State::AcceptedInSite,
@@ -430,7 +430,7 @@ impl DirectoryState {
         let temporary = cx.rng.random();
         let uuid = cx.rng.random();
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
-        cx.replica.mint_under_temporary_uuid(NodeUuid::new(temporary));
+        cx.replica.use_temporary_uuid(NodeUuid::new(temporary));
         let registration = &mut self.registration;
         registration.state = State::ChangingUuid { unstored: None };
         registration.confirmed_by.clear();

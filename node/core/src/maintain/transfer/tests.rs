@@ -13,7 +13,7 @@ use crate::{
     message::range::{PageExtra, PageRejection, RangeKind, ReadRange, Row},
     model::{
         key::successor,
-        versions::tests::sample::{minter, put},
+        versions::tests::sample::{dot_allocator, put},
     },
     node::fixture::{
         Fixture, moving_config, node,
@@ -50,7 +50,7 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
         &key,
         record(
             &key,
-            put(None, &mut minter(writer), writer.into(), &[], Some(value)),
+            put(None, &mut dot_allocator(writer), writer.into(), &[], Some(value)),
         ),
     )
 }

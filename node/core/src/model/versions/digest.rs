@@ -43,13 +43,13 @@ pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::versions::tests::sample::{minter, put};
+    use crate::model::versions::tests::sample::{dot_allocator, put};
 
     #[test]
     fn a_value_that_was_removed_makes_a_difference_and_remembered_ids_do_not() {
-        let mut minter = minter(1);
-        let one = put(None, &mut minter, 1, &[], Some("milk"));
-        let two = put(Some(&one), &mut minter, 2, &[], None);
+        let mut dot_allocator = dot_allocator(1);
+        let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
+        let two = put(Some(&one), &mut dot_allocator, 2, &[], None);
         assert_ne!(digest(&one), digest(&two));
         assert_eq!(digest(&one), digest(&one.clone()));
     }

@@ -5,7 +5,7 @@
 use quorate_wire::Limit;
 
 use super::{
-    mint::{ReceiveError, VersionWrite},
+    dot_allocation::{ReceiveError, VersionWrite},
     version_set::VersionSet,
 };
 

@@ -17,7 +17,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             VersionSet,
-            tests::sample::{minter, put},
+            tests::sample::{dot_allocator, put},
         },
     },
     node::fixture::{node, record_key, sent_messages, stable_config, shared},
@@ -32,7 +32,7 @@ use crate::{
 
 /// Returns a key's state with one version, which the replica with the number `by` has coordinated.
 fn version(by: u8) -> VersionSet {
-    put(None, &mut minter(by), u128::from(by), &[], Some("value"))
+    put(None, &mut dot_allocator(by), u128::from(by), &[], Some("value"))
 }
 
 /// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
@@ -211,10 +211,10 @@ fn beyond_the_limit_the_next_read_has_to_repair() {
 #[test]
 fn every_reader_hears_of_its_repair() {
     let mut shared = shared(3);
-    let one = put(None, &mut minter(8), 8, &[], Some("one"));
-    let mut minter = minter(8);
-    let other = put(None, &mut minter, 8, &[], Some("other"));
-    let other = put(Some(&other), &mut minter, 9, &[], Some("more"));
+    let one = put(None, &mut dot_allocator(8), 8, &[], Some("one"));
+    let mut dot_allocator = dot_allocator(8);
+    let other = put(None, &mut dot_allocator, 8, &[], Some("other"));
+    let other = put(Some(&other), &mut dot_allocator, 9, &[], Some("more"));
     for (reader, version_set) in [(1, &one), (2, &other)] {
         repair(&mut shared, version_set, reader);
     }

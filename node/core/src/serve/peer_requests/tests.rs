@@ -17,7 +17,7 @@ use crate::{
     message::{BucketId, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage},
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{minter, put},
+        versions::tests::sample::{dot_allocator, put},
     },
     node::fixture::{Fixture, node, record},
     storage::{RecordKey, gc_epochs::slot_of, identity::incarnation_table::DirectoryVerdict},
@@ -176,7 +176,7 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
         .unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
-    let version = put(None, &mut minter(9), 9, &[], Some("value"));
+    let version = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
     let record = record(
         &RecordKey {
             bucket,

@@ -37,7 +37,7 @@ impl AppliedWrite {
     ) -> Self {
         let version_set = &stored.record.version_set;
         if let Some(dot) = dot {
-            cx.out.event(Event::Minted {
+            cx.out.event(Event::DotAllocated {
                 key: write.record_key.clone(),
                 dot,
                 op: write.op,

@@ -160,7 +160,7 @@ fn a_replica_answers_before_it_has_read_all_large_values() {
 #[test]
 fn a_page_of_items_has_rows_for_tombstones() {
     let (mut fixture, [_, items, _]) = quorum_reads();
-    let deleted = put(None, &mut minter(9), 1, &[], None);
+    let deleted = put(None, &mut dot_allocator(9), 1, &[], None);
     fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
     assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
 }

@@ -6,7 +6,7 @@ use crate::{
     message::fetch::{Fetch, FetchReply},
     model::{
         gc_epoch::GcEpoch,
-        versions::{Minter, VersionSet, tests::sample::uuid},
+        versions::{DotAllocator, VersionSet, tests::sample::uuid},
     },
 };
 
@@ -33,10 +33,10 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaSta
 fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let record_key = fixture.record_key("cart");
-    let seen = put(None, &mut minter(9), 1, &[], Some("old")).context();
+    let seen = put(None, &mut dot_allocator(9), 1, &[], Some("old")).context();
     let stored = put(
         None,
-        &mut Minter::new(uuid(9), 20_001, 30_001),
+        &mut DotAllocator::new(uuid(9), 20_001, 30_001),
         2,
         &[],
         Some("new"),
@@ -74,7 +74,7 @@ fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
 #[test]
 fn a_digest_confirms_the_local_record() {
     let mut fixture = Fixture::new(3);
-    let stored = put(None, &mut minter(9), 1, &[], Some("milk"));
+    let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
     fixture.store_raw("cart", record(&fixture.record_key("cart"), stored.clone()));
     let get = fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
@@ -90,7 +90,7 @@ fn a_digest_confirms_the_local_record() {
 fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
-    let stored = put(None, &mut minter(9), 1, &[], Some(large));
+    let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
     fixture.store_raw("cart", record(&fixture.record_key("cart"), stored.clone()));
     fixture.node.shared.cluster.limits.request_bytes_max = 1;
     // Both gets are admitted before the size of the record is known.
@@ -110,7 +110,7 @@ fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
 fn a_flood_of_large_gets_leaves_room_for_other_requests() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
-    let stored = put(None, &mut minter(9), 1, &[], Some(large));
+    let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
     fixture.store_raw("cart", record(&fixture.record_key("cart"), stored));
     fixture.node.shared.cluster.limits.request_bytes_max = 100_000;
     let [.., rejected] = [(); 20].map(|()| fixture.get("cart", 2));
@@ -171,7 +171,7 @@ fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
 /// record's versions.
 fn with_suspect_record() -> (Fixture, VersionSet) {
     let (mut fixture, _) = start_recovery();
-    let stored = put(None, &mut minter(9), 1, &[], Some("milk"));
+    let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
     let copy = record(&fixture.record_key("cart"), stored.clone());
     replicate_or_fetch(&mut fixture, Some(copy));
     take_fetches(&mut fixture);
@@ -221,7 +221,7 @@ fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
 #[test]
 fn a_read_of_all_other_replicas_repairs_a_suspect_record_once() {
     let (mut fixture, stored) = with_suspect_record();
-    let newer = put(Some(&stored), &mut minter(8), 2, &[], Some("eggs"));
+    let newer = put(Some(&stored), &mut dot_allocator(8), 2, &[], Some("eggs"));
     fixture.get("cart", 2);
     for (from, id) in take_fetches(&mut fixture) {
         fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &newer)));

@@ -165,7 +165,7 @@ fn a_new_version_is_reported_with_its_own_stamp() {
         });
     }
     let stamps = fixture.events.iter().filter_map(|event| match event {
-        Event::Minted { stamp, .. } => *stamp,
+        Event::DotAllocated { stamp, .. } => *stamp,
         _ => None,
     });
     let stamps: Vec<_> = stamps.collect();

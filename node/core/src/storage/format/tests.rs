@@ -7,7 +7,7 @@ use quorate_ring::NodeUuid;
 use super::*;
 use crate::{
     model::versions::{
-        Minter,
+        DotAllocator,
         strong::{
             Ballot, RecordedOp, OpOutcome, OpRejection, Round, StrongState,
             apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
@@ -30,8 +30,8 @@ fn key_in(bucket: u64, key: &[u8]) -> RecordKey {
 }
 
 fn golden() -> Record {
-    let first = sample::put(None, &mut sample::minter(1), 1, &[], Some("hello"));
-    let mut other = Minter::new(sample::uuid(2), 300, 400);
+    let first = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("hello"));
+    let mut other = DotAllocator::new(sample::uuid(2), 300, 400);
     let second = sample::put(None, &mut other, 2, &[], None);
     let mut version_set = first.clone();
     version_set.merge(&second).unwrap();
@@ -39,7 +39,7 @@ fn golden() -> Record {
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);
     Record {
-        version_set: sample::apply_write(Some(&version_set), &mut sample::minter(1), next),
+        version_set: sample::apply_write(Some(&version_set), &mut sample::dot_allocator(1), next),
         suspect: true,
         vote: None,
     }
@@ -47,22 +47,22 @@ fn golden() -> Record {
 
 /// A key with a large sibling and a page of operation ids.
 fn golden_pieces() -> Record {
-    let mut minter = sample::minter(1);
+    let mut dot_allocator = sample::dot_allocator(1);
     let large = "l".repeat(SIBLING_PIECE_BYTES);
-    let mut state = sample::put(None, &mut minter, 1, &[], Some("small"));
+    let mut state = sample::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
-        state = sample::put(Some(&state), &mut minter, id, &[&state], Some("small"));
+        state = sample::put(Some(&state), &mut dot_allocator, id, &[&state], Some("small"));
     }
-    Record::of(sample::put(Some(&state), &mut minter, 36, &[], Some(&large)))
+    Record::of(sample::put(Some(&state), &mut dot_allocator, 36, &[], Some(&large)))
 }
 
 /// A key whose second write has won over the first.
 fn golden_lww() -> Record {
-    let mut minter = sample::minter(1);
+    let mut dot_allocator = sample::dot_allocator(1);
     let mut put = |local: Option<&VersionSet>, id| {
         let mut write = sample::write(id, Some("hello"));
         write.stamp = Some(Stamp::at_ms(sample::NOW_MS));
-        sample::apply_write(local, &mut minter, write)
+        sample::apply_write(local, &mut dot_allocator, write)
     };
     let first = put(None, 1);
     Record::of(put(Some(&first), 2))
@@ -143,9 +143,9 @@ fn a_record_keeps_its_bytes_for_ever() {
 
 #[test]
 fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
-    let mut minter = sample::minter(1);
-    let large = sample::put(None, &mut minter, 1, &[], Some(&"large".repeat(100)));
-    let both = sample::put(Some(&large), &mut minter, 2, &[], Some("small"));
+    let mut dot_allocator = sample::dot_allocator(1);
+    let large = sample::put(None, &mut dot_allocator, 1, &[], Some(&"large".repeat(100)));
+    let both = sample::put(Some(&large), &mut dot_allocator, 2, &[], Some("small"));
     let delta = both.delta_since(&large, &[]);
     let whole = encode(&KEY, &Record::of(both));
     let bytes = encode_delta(&KEY, delta.clone(), whole.len()).unwrap();

@@ -41,7 +41,7 @@ impl Disk {
 
 /// Returns a key's record after each of these writes: the size of the value, and whether it is blind.
 fn record_history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
-    let mut minter = sample::minter(1);
+    let mut dot_allocator = sample::dot_allocator(1);
     let mut state = VersionSet::new();
     let write = |(id, (bytes, is_blind)): (u16, (usize, bool))| {
         let value = " ".repeat(bytes) + &id.to_string();
@@ -49,7 +49,7 @@ fn record_history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes>
         let local = (id > 1).then_some(&state);
         state = sample::put(
             local,
-            &mut minter,
+            &mut dot_allocator,
             sample::numbered_op(1, id).id,
             &seen,
             Some(&value),

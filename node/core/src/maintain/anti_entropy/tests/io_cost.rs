@@ -12,7 +12,7 @@ use crate::{
 /// Lets `n2` push a record for each token.
 fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
     let sample = fixture.record_key("cart");
-    let state = put(None, &mut minter(9), 9, &[], Some("theirs"));
+    let state = put(None, &mut dot_allocator(9), 9, &[], Some("theirs"));
     let records = tokens.map(|token| {
         let key = RecordKey {
             token,

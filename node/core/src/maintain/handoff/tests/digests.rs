@@ -118,7 +118,7 @@ fn no_digest_crosses_a_ring_change() {
 }
 
 fn replicate(fixture: &mut Fixture, key: RecordKey) {
-    let versions = put(None, &mut minter(8), 8, &[], Some("late"));
+    let versions = put(None, &mut dot_allocator(8), 8, &[], Some("late"));
     let message = Message::Replicate {
         id: RpcId(2),
         epoch: fixture.config().epoch,

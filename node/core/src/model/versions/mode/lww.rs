@@ -16,7 +16,7 @@ use super::interface::{
 use crate::model::versions::{
     write_checks::{WriteChecks, Rejection},
     dot::Dot,
-    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     stamp::Stamp,
     version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
 };
@@ -62,12 +62,12 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Writ
 /// Applies a put or delete to `local`, the merged state of its key.
 pub(crate) fn put(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
     admission.check(local, &write)?;
-    Ok(coordinate(local, minter, write))
+    Ok(coordinate(local, allocator, write))
 }
 
 impl VersionWrite {

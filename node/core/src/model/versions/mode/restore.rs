@@ -29,7 +29,7 @@ use crate::model::{
         write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::{Dot, OpId},
-        mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
         retry::RetryStatus,
         stamp::Stamp,
         version_set::{Sibling, VersionSet},
@@ -161,15 +161,15 @@ impl RestorePayload {
     pub(crate) fn put_versions(
         &self,
         local: Option<&VersionSet>,
-        minter: &mut Minter,
+        allocator: &mut DotAllocator,
         mut write: VersionWrite,
     ) -> ApplyOutcome {
         write.stamp = write
             .stamp
             .map(|stamp| stamp.min(Stamp::at_ms(self.write_time_ms)));
         write.written_at_ms = write.written_at_ms.max(write.now_ms);
-        let mut coordinated = coordinate(local, minter, write.clone());
-        if let ApplyOutcome::Minted {
+        let mut coordinated = coordinate(local, allocator, write.clone());
+        if let ApplyOutcome::NewVersion {
             dot, version_set, ..
         } = &mut coordinated
         {
@@ -199,7 +199,7 @@ impl RestorePayload {
     pub(crate) fn put_document(
         &self,
         local: Option<&VersionSet>,
-        minter: &mut Minter,
+        allocator: &mut DotAllocator,
         write: &VersionWrite,
         layers: &[Bytes],
     ) -> Result<ApplyOutcome, Rejection> {
@@ -224,12 +224,12 @@ impl RestorePayload {
                     retry: RetryStatus::No,
                     ..write.clone()
                 };
-                document::write::apply(state, minter, layer, &UNLIMITED, edit)
+                document::write::apply(state, allocator, layer, &UNLIMITED, edit)
             };
         let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
-        if let ApplyOutcome::Minted { version_set, .. } = &mut coordinated {
+        if let ApplyOutcome::NewVersion { version_set, .. } = &mut coordinated {
             for (n, layer) in (1..).zip(layers) {
-                let ApplyOutcome::Minted {
+                let ApplyOutcome::NewVersion {
                     version_set: next, ..
                 } = put(
                     Some(version_set),

@@ -12,7 +12,7 @@ use super::siblings::{apply_checked_write, check_siblings};
 use crate::model::versions::{
     write_checks::{WriteChecks, Rejection},
     dot::{Dot, OpId},
-    mint::{ApplyOutcome, Minter, VersionWrite},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite},
     version_set::{Sibling, VersionSet},
 };
 
@@ -23,7 +23,7 @@ const ADDS_PER_MEMBER_MAX: usize = 8;
 /// Applies an add to `local`, the merged state of its item.
 pub(crate) fn add(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
@@ -34,7 +34,7 @@ pub(crate) fn add(
     let pruned = local.and_then(|local| local.without_old_adds(&write));
     Ok(apply_checked_write(
         pruned.as_ref().or(local),
-        minter,
+        allocator,
         write,
         admission,
     ))

@@ -4,7 +4,7 @@
 //! [`VersionSet`] holds the current versions of a key, and a version vector that covers every dot that the
 //! replica has seen. If a replica has seen a version but no longer holds it, a later write has superseded
 //! that version. If it has not seen the version, a merge keeps that version beside its own, as a *sibling*.
-//! The vector is in `version_vector`, `mint::coordinate` creates versions, and `merge_siblings` merges them.
+//! The vector is in `version_vector`, `dot_allocation::coordinate` creates versions, and `merge_siblings` merges them.
 //! An *operation* is one write of a client, including its retries.
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
@@ -26,7 +26,7 @@ use crate::model::versions::{
     write_checks::{WriteChecks, Rejection},
     context::Context,
     dot::{Dot, OpId},
-    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
 };
 
@@ -237,7 +237,7 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Writ
 /// Applies a put or delete to `local`, the merged state of its key.
 pub(crate) fn put(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
@@ -247,13 +247,13 @@ pub(crate) fn put(
     admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, members_max)
     })?;
-    Ok(apply_checked_write(local, minter, write, admission))
+    Ok(apply_checked_write(local, allocator, write, admission))
 }
 
 /// Adds the version of a write that has passed its checks, and drops the dead versions.
 pub(super) fn apply_checked_write(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> ApplyOutcome {
@@ -262,7 +262,7 @@ pub(super) fn apply_checked_write(
         bytes: admission.siblings_bytes_max,
     };
     let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, limits));
-    coordinate(pruned.as_ref().or(local), minter, write)
+    coordinate(pruned.as_ref().or(local), allocator, write)
 }
 
 /// Refuses a value that would create too many siblings, or too large ones. Only live versions

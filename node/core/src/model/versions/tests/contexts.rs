@@ -35,7 +35,7 @@ fn a_secret_is_not_printed() {
 
 #[test]
 fn a_context_keeps_its_bytes_while_its_format_is_1() {
-    let state = sample::put(None, &mut sample::minter(1), 1, &[], Some("one"));
+    let state = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("one"));
     let token = secret().seal(CLUSTER, &KEY, &state.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
     let golden = include_str!("../../../../../../tests/fixtures/formats/context.hex");

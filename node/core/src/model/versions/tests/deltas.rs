@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, apply_write, minter, op, put, write};
+use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, write};
 use crate::model::versions::{
     Delta, RetryStatus, Stamp, VersionSet, receive,
     strong::{
@@ -15,14 +15,14 @@ use crate::model::versions::{
 fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
     let mut state = delta.outline.clone();
     state.complete_delta(&delta.base, local).then(|| {
-        let received = receive(local, state, &mut minter(9));
+        let received = receive(local, state, &mut dot_allocator(9));
         received.expect("no dot is reused").version_set
     })
 }
 
 #[test]
 fn a_delta_has_neither_older_values_nor_older_ids() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let three = put(Some(&two), &mut a, 3, &[], Some("three"));
@@ -42,7 +42,7 @@ fn a_delta_has_neither_older_values_nor_older_ids() {
 
 #[test]
 fn a_value_that_has_expired_here_does_not_come_back_empty() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let mut expiring = write(1, Some("one"));
     expiring.expires_at_ms = Some(NOW_MS + 1);
     let one = apply_write(None, &mut a, expiring);
@@ -55,7 +55,7 @@ fn a_value_that_has_expired_here_does_not_come_back_empty() {
 
 #[test]
 fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
         write.stamp = Some(Stamp::at_ms(at_ms));
@@ -115,8 +115,8 @@ proptest! {
 
 #[test]
 fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state() {
-    let mut a = minter(1);
-    let mut b = minter(2);
+    let mut a = dot_allocator(1);
+    let mut b = dot_allocator(2);
     let first = put(None, &mut a, 1, &[], Some("x"));
     let replaced = put(Some(&first), &mut a, 2, &[&first], Some("y"));
     // A retry of the first write, and a write whose context brings the version vector of `replaced`

@@ -59,7 +59,7 @@ proptest! {
 fn an_expired_value_needs_no_value() {
     let mut write = sample::write(1, Some("milk"));
     write.expires_at_ms = Some(sample::NOW_MS);
-    let whole = sample::apply_write(None, &mut sample::minter(1), write);
+    let whole = sample::apply_write(None, &mut sample::dot_allocator(1), write);
     let mut expired = whole.clone();
     expired.expire(sample::NOW_MS);
     for (one, other) in [(&whole, &expired), (&expired, &whole)] {
@@ -70,15 +70,15 @@ fn an_expired_value_needs_no_value() {
 
 #[test]
 fn different_values_under_one_dot_are_told_apart_by_their_requests() {
-    let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
-    let other = sample::put(None, &mut sample::minter(1), 1, &[], Some("cream"));
+    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
+    let other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("cream"));
     assert!(one.merged_with_digest(&other.without_values()).is_err());
 }
 
 #[test]
 fn where_the_last_write_wins_a_request_applied_twice_needs_its_value() {
-    let mut one = sample::minter(1);
-    let mut two = sample::minter(2);
+    let mut one = sample::dot_allocator(1);
+    let mut two = sample::dot_allocator(2);
     let stamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
         write.stamp = Some(Stamp::at_ms(ms));

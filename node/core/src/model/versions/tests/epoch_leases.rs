@@ -1,9 +1,9 @@
-//! Tests that a `Minter` hands out each actor epoch only once, and only from a range reserved on disk.
+//! Tests that a `DotAllocator` hands out each actor epoch only once, and only from a range reserved on disk.
 
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{EPOCH_LEASE, Minter};
+use crate::model::versions::{EPOCH_LEASE, DotAllocator};
 
 #[derive(Clone, Copy, Debug)]
 enum LeaseStep {
@@ -29,34 +29,34 @@ proptest! {
         steps in prop::collection::vec(step(), 1..40),
     ) {
         let mut durable = 1 + EPOCH_LEASE;
-        let mut minter = Minter::new(sample::uuid(1), 1, durable);
+        let mut dot_allocator = DotAllocator::new(sample::uuid(1), 1, durable);
         let mut requested = None;
         let mut last = 0;
         for step in steps {
             match step {
                 LeaseStep::AllocateEpochs(times) => {
                     for _ in 0..times {
-                        let Ok(epoch) = minter.allocate_epoch() else {
-                            prop_assert!(minter.next_lease_end().is_some());
+                        let Ok(epoch) = dot_allocator.allocate_epoch() else {
+                            prop_assert!(dot_allocator.next_lease_end().is_some());
                             break;
                         };
                         prop_assert!(last < epoch && epoch < durable);
                         last = epoch;
                     }
                 }
-                LeaseStep::RequestExtension => requested = requested.or_else(|| minter.next_lease_end()),
+                LeaseStep::RequestExtension => requested = requested.or_else(|| dot_allocator.next_lease_end()),
                 LeaseStep::ExtensionStored => {
                     if let Some(end) = requested.take() {
                         durable = end;
-                        minter.extend_lease(end);
+                        dot_allocator.extend_lease(end);
                     }
                 }
                 LeaseStep::Crash(written) => {
                     let requested = requested.take().filter(|_| written);
                     let start = requested.unwrap_or(durable);
                     durable = start + EPOCH_LEASE;
-                    minter = Minter::new(sample::uuid(1), start, durable);
-                    prop_assert!(last < minter.boot_epoch());
+                    dot_allocator = DotAllocator::new(sample::uuid(1), start, durable);
+                    prop_assert!(last < dot_allocator.boot_epoch());
                 }
             }
         }
@@ -65,11 +65,11 @@ proptest! {
 
 #[test]
 fn more_is_asked_for_when_four_fifths_are_used() {
-    let mut minter = sample::minter(1);
+    let mut dot_allocator = sample::dot_allocator(1);
     for _ in 0..EPOCH_LEASE / 5 * 4 - 1 {
-        minter.allocate_epoch().unwrap();
+        dot_allocator.allocate_epoch().unwrap();
     }
-    assert_eq!(minter.next_lease_end(), None);
-    minter.allocate_epoch().unwrap();
-    assert_eq!(minter.next_lease_end(), Some(1 + 2 * EPOCH_LEASE));
+    assert_eq!(dot_allocator.next_lease_end(), None);
+    dot_allocator.allocate_epoch().unwrap();
+    assert_eq!(dot_allocator.next_lease_end(), Some(1 + 2 * EPOCH_LEASE));
 }

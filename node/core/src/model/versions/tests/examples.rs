@@ -1,9 +1,9 @@
 //! One short example for each rule of the version set.
 
-use super::sample::{NOW_MS, apply_write, minter, op, put, uuid, write};
+use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, Context, ApplyOutcome, Dot, Minter, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
+        Actor, Context, ApplyOutcome, Dot, DotAllocator, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
         ReceiveError, NewActorRule, VersionSet, coordinate, receive,
     },
     storage::{
@@ -29,7 +29,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 #[test]
 fn two_blind_writes_at_one_node_are_siblings() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[], Some("two"));
     assert_eq!(values(&two), ["one", "two"]);
@@ -38,8 +38,8 @@ fn two_blind_writes_at_one_node_are_siblings() {
 
 #[test]
 fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
-    let mut a = minter(1);
-    let mut b = minter(2);
+    let mut a = dot_allocator(1);
+    let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let elsewhere = put(None, &mut b, 2, &[], Some("elsewhere"));
     let replaced = put(Some(&one), &mut a, 3, &[&one], Some("three"));
@@ -52,7 +52,7 @@ fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
 
 #[test]
 fn two_writers_with_one_context_at_one_node_become_siblings() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let three = put(Some(&two), &mut a, 3, &[&one], Some("three"));
@@ -61,7 +61,7 @@ fn two_writers_with_one_context_at_one_node_become_siblings() {
 
 #[test]
 fn a_delete_hides_what_it_saw_and_leaves_a_context() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[&one], None);
     assert!(deleted.reads_as_deleted(NOW_MS));
@@ -74,7 +74,7 @@ fn a_delete_hides_what_it_saw_and_leaves_a_context() {
 
 #[test]
 fn a_blind_delete_removes_nothing_it_has_not_seen() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[], None);
     assert_eq!(values(&deleted), ["one"]);
@@ -85,7 +85,7 @@ fn a_blind_delete_removes_nothing_it_has_not_seen() {
 fn an_expired_value_is_hidden_and_still_known() {
     let mut dated = write(1, Some("short-lived"));
     dated.expires_at_ms = Some(NOW_MS + 1);
-    let current = apply_write(None, &mut minter(1), dated);
+    let current = apply_write(None, &mut dot_allocator(1), dated);
     assert_eq!(values(&current), ["short-lived"]);
     assert!(current.live_values(NOW_MS + 1).next().is_none());
     assert!(current.reads_as_deleted(NOW_MS + 1));
@@ -93,7 +93,7 @@ fn an_expired_value_is_hidden_and_still_known() {
 
 #[test]
 fn a_retry_at_the_same_coordinator_is_applied_once() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let retry = coordinate(Some(&one), &mut a, write(1, Some("one")));
     assert_eq!(retry, ApplyOutcome::AlreadyApplied);
@@ -104,13 +104,13 @@ fn a_retry_at_the_same_coordinator_is_applied_once() {
 
 #[test]
 fn an_id_used_for_another_request_is_refused() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = coordinate(Some(&one), &mut a, write(1, Some("another")));
     assert_eq!(other, ApplyOutcome::OpIdReused);
     let mut based = write(1, Some("one"));
     based.context = one.context();
-    let elsewhere = coordinate(None, &mut minter(2), based);
+    let elsewhere = coordinate(None, &mut dot_allocator(2), based);
     assert_eq!(
         elsewhere,
         ApplyOutcome::OpIdReused,
@@ -120,8 +120,8 @@ fn an_id_used_for_another_request_is_refused() {
 
 #[test]
 fn a_retry_at_another_coordinator_collapses_into_one_version() {
-    let one = put(None, &mut minter(1), 1, &[], Some("one"));
-    let duplicate = put(None, &mut minter(2), 1, &[], Some("one"));
+    let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
+    let duplicate = put(None, &mut dot_allocator(2), 1, &[], Some("one"));
     let merged = merge_of(&one, &duplicate);
     assert_eq!(values(&merged), ["one"]);
     assert_eq!(merge_of(&duplicate, &one), merged);
@@ -130,8 +130,8 @@ fn a_retry_at_another_coordinator_collapses_into_one_version() {
 
 #[test]
 fn replacing_one_version_of_a_retried_write_replaces_the_other() {
-    let mut a = minter(1);
-    let mut b = minter(2);
+    let mut a = dot_allocator(1);
+    let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let duplicate = put(None, &mut b, 1, &[], Some("one"));
     let replaced = put(Some(&duplicate), &mut b, 2, &[&duplicate], Some("two"));
@@ -144,15 +144,15 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
 
 #[test]
 fn different_values_under_one_id_both_stay() {
-    let one = put(None, &mut minter(1), 1, &[], Some("one"));
-    let other = put(None, &mut minter(2), 1, &[], Some("other"));
+    let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
+    let other = put(None, &mut dot_allocator(2), 1, &[], Some("other"));
     assert_eq!(values(&merge_of(&one, &other)), ["one", "other"]);
 }
 
 #[test]
 fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
-    let mut a = minter(1);
-    let mut b = minter(2);
+    let mut a = dot_allocator(1);
+    let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = put(None, &mut b, 1, &[], Some("other"));
     let later = put(Some(&other), &mut b, 2, &[&other], Some("later"));
@@ -170,25 +170,25 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
 
 #[test]
 fn one_dot_with_two_values_is_refused() {
-    let one = put(None, &mut minter(1), 1, &[], Some("one"));
-    let two = put(None, &mut minter(1), 2, &[], Some("two"));
+    let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
+    let two = put(None, &mut dot_allocator(1), 2, &[], Some("two"));
     let before = one.clone();
     let mut current = one.clone();
     assert!(current.merge(&two).is_err());
     assert_eq!(current, before);
-    let rejected = receive(Some(&one), two.clone(), &mut minter(1));
+    let rejected = receive(Some(&one), two.clone(), &mut dot_allocator(1));
     assert!(matches!(rejected, Err(ReceiveError::EqualDotsDiffer(_))));
 }
 
 #[test]
 fn each_rule_ends_the_epoch() {
-    let mut first = minter(1);
+    let mut first = dot_allocator(1);
     let one = put(None, &mut first, 1, &[], Some("one"));
     let two = put(Some(&one), &mut first, 2, &[], Some("two"));
-    let rule = |local: Option<&VersionSet>, minter: &mut Minter, seen: &VersionSet| {
+    let rule = |local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
-        let ApplyOutcome::Minted { rule, dot, .. } = coordinate(local, minter, next) else {
+        let ApplyOutcome::NewVersion { rule, dot, .. } = coordinate(local, dot_allocator, next) else {
             panic!("the write was not given a dot");
         };
         (rule, dot.actor.epoch, dot.n)
@@ -200,14 +200,14 @@ fn each_rule_ends_the_epoch() {
         rule(Some(&one), &mut first, &two),
         (Some(NewActorRule::LostWrites), 3, 1)
     );
-    let mut second = Minter::new(uuid(1), 10_001, 20_001);
+    let mut second = DotAllocator::new(uuid(1), 10_001, 20_001);
     let restarted = rule(Some(&two), &mut second, &two);
     assert_eq!(restarted, (Some(NewActorRule::Restart), 10_001, 1));
 }
 
 #[test]
 fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let received = receive(None, one.clone(), &mut a).expect("nothing conflicts");
     assert!(received.took_new_actor && received.changed);
@@ -225,10 +225,10 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
 
 #[test]
 fn a_used_up_lease_refuses_and_changes_nothing() {
-    let mut empty = Minter::new(uuid(1), 5, 5);
+    let mut empty = DotAllocator::new(uuid(1), 5, 5);
     let rejected = coordinate(None, &mut empty, write(1, Some("one")));
     assert_eq!(rejected, ApplyOutcome::LeaseExhausted);
-    let own = put(None, &mut minter(1), 1, &[], Some("one"));
+    let own = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
     let rejected = receive(None, own.clone(), &mut empty);
     assert!(matches!(rejected, Err(ReceiveError::LeaseExhausted(_))));
     empty.extend_lease(6);
@@ -237,7 +237,7 @@ fn a_used_up_lease_refuses_and_changes_nothing() {
 
 /// A key written `times` times, with `pause_ms` milliseconds between the writes.
 fn overwritten(times: u128, pause_ms: u64) -> VersionSet {
-    let mut a = minter(1);
+    let mut a = dot_allocator(1);
     let mut current = put(None, &mut a, 0, &[], Some("v"));
     for (id, number) in (1..times).zip(1_u64..) {
         let mut next = write(id, Some("v"));
@@ -269,7 +269,7 @@ fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
     let current = overwritten(3, 10);
     let mut late = write(100, Some("v"));
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
-    let current = apply_write(Some(&current), &mut minter(1), late);
+    let current = apply_write(Some(&current), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
     assert!(current.find_op(op(2)).is_some(), "it is live still");
 }
@@ -278,7 +278,7 @@ fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
 fn the_ids_of_a_page_expire_too() {
     let mut late = write(1_000, Some("v"));
     late.now_ms += 2 * RECENT_WINDOW_MS;
-    let current = apply_write(Some(&overwritten(200, 10)), &mut minter(1), late);
+    let current = apply_write(Some(&overwritten(200, 10)), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
 }
 
@@ -288,7 +288,7 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
     let mut current = overwritten(150, 1_000);
     behind.merge(&current).expect("no dot is reused");
     assert!((86..149).all(|id| behind.find_op(op(id)).is_some()));
-    let mut minter = minter(2);
+    let mut dot_allocator = dot_allocator(2);
     for id in 150..200 {
         let mut next = write(id, Some("v"));
         next.context = current.context();
@@ -296,7 +296,7 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
         next.now_ms = next.written_at_ms;
         let named = next.context.seen_ops.clone();
         let before = std::mem::take(&mut current);
-        current = apply_write(Some(&before), &mut minter, next);
+        current = apply_write(Some(&before), &mut dot_allocator, next);
         let mut delta = current.delta_since(&before, &named);
         assert!(delta.outline.complete_delta(&delta.base, Some(&behind)));
         delta.outline.merge(&behind).expect("no dot is reused");
@@ -310,13 +310,13 @@ fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
     let current = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
-    let outcome = coordinate(Some(&current), &mut minter(2), old.clone());
+    let outcome = coordinate(Some(&current), &mut dot_allocator(2), old.clone());
     assert_eq!(outcome, ApplyOutcome::TooOld);
     old.op = op(1_000);
     old.sent_ms = Some(old.written_at_ms + 190_000);
-    let outcome = coordinate(Some(&current), &mut minter(2), old);
+    let outcome = coordinate(Some(&current), &mut dot_allocator(2), old);
     assert!(
-        matches!(outcome, ApplyOutcome::Minted { .. }),
+        matches!(outcome, ApplyOutcome::NewVersion { .. }),
         "it is known not to be"
     );
 }
@@ -325,13 +325,13 @@ fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
 fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
     let mut other = overwritten(200, 10);
     let mut current = other.clone();
-    let mut minter = minter(2);
+    let mut dot_allocator = dot_allocator(2);
     for id in 1_000..1_300 {
         let mut next = write(id, Some("v"));
         next.context = current.context();
         next.written_at_ms += 3_600_000;
         next.now_ms = 0;
-        current = apply_write(Some(&current), &mut minter, next);
+        current = apply_write(Some(&current), &mut dot_allocator, next);
         other.merge(&current).expect("no dot is reused");
     }
     for state in [current, other] {
@@ -342,7 +342,7 @@ fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
 
 #[test]
 fn what_one_replica_has_forgotten_no_other_takes_for_new() {
-    let mut other = put(None, &mut minter(2), 5_000, &[], Some("other"));
+    let mut other = put(None, &mut dot_allocator(2), 5_000, &[], Some("other"));
     let current = overwritten(200, 1_000);
     assert!(other.merge(&current).expect("no dot is reused"));
     assert_eq!(other.dedup_horizon_ms(), current.dedup_horizon_ms());
@@ -351,15 +351,15 @@ fn what_one_replica_has_forgotten_no_other_takes_for_new() {
 
 #[test]
 fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
-    let mut there = minter(1);
+    let mut there = dot_allocator(1);
     let first = put(None, &mut there, 1, &[], Some("first"));
     let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
     // On the other side of a network partition, a client replaces the second write.
-    let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
+    let mut here = put(None, &mut dot_allocator(2), 3, &[&second], Some("third"));
     assert_eq!(here.find_op(op(1)), None);
     let reused = here.context();
     assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
     assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
-    let late = coordinate(Some(&here), &mut minter(2), write(1, Some("first")));
+    let late = coordinate(Some(&here), &mut dot_allocator(2), write(1, Some("first")));
     assert_eq!(late, ApplyOutcome::AlreadyApplied);
 }

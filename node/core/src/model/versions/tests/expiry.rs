@@ -3,14 +3,14 @@
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Minter, VersionSet};
+use crate::model::versions::{DotAllocator, VersionSet};
 
 const EXPIRY_MS: u64 = sample::NOW_MS + 1_000;
 
-fn put_expiring(local: Option<&VersionSet>, minter: &mut Minter, id: u128, at_ms: u64) -> VersionSet {
+fn put_expiring(local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, id: u128, at_ms: u64) -> VersionSet {
     let mut write = sample::write(id, Some("milk"));
     write.expires_at_ms = Some(at_ms);
-    sample::apply_write(local, minter, write)
+    sample::apply_write(local, dot_allocator, write)
 }
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
@@ -22,7 +22,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 #[test]
 fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
-    let whole = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
+    let whole = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
     let mut expired = whole.clone();
     assert!(!expired.expire(EXPIRY_MS - 1), "not yet");
     assert!(expired.expire(EXPIRY_MS) && !expired.expire(EXPIRY_MS));
@@ -40,20 +40,20 @@ fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
 
 #[test]
 fn what_an_expired_value_had_replaced_stays_replaced() {
-    let mut minter = sample::minter(1);
-    let first = sample::put(None, &mut minter, 1, &[], Some("eggs"));
+    let mut dot_allocator = sample::dot_allocator(1);
+    let first = sample::put(None, &mut dot_allocator, 1, &[], Some("eggs"));
     let mut write = sample::write(2, Some("milk"));
     write.context = first.context();
     write.expires_at_ms = Some(EXPIRY_MS);
-    let mut second = sample::apply_write(Some(&first), &mut minter, write);
+    let mut second = sample::apply_write(Some(&first), &mut dot_allocator, write);
     second.expire(EXPIRY_MS);
     assert_eq!(merge_of(&first, &second).live_values(0).count(), 0);
 }
 
 #[test]
 fn a_request_coordinated_twice_expires_as_one() {
-    let one = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
-    let other = put_expiring(None, &mut sample::minter(2), 1, EXPIRY_MS + 5);
+    let one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
+    let other = put_expiring(None, &mut sample::dot_allocator(2), 1, EXPIRY_MS + 5);
     let mut both = merge_of(&one, &other);
     both.expire(EXPIRY_MS + 5);
     assert_eq!(both.siblings().len(), 1);
@@ -64,16 +64,16 @@ fn a_request_coordinated_twice_expires_as_one() {
 
 #[test]
 fn another_value_under_a_reused_id_does_not_go_with_the_expired_one() {
-    let mut one = put_expiring(None, &mut sample::minter(1), 1, EXPIRY_MS);
-    let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("cream"));
+    let mut one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
+    let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("cream"));
     one.expire(EXPIRY_MS);
     assert_eq!(merge_of(&one, &other).live_values(EXPIRY_MS).count(), 1);
 }
 
 #[test]
 fn two_values_that_never_expire_under_one_dot_still_differ() {
-    let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
-    let mut other = sample::put(None, &mut sample::minter(1), 1, &[], None);
+    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
+    let mut other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], None);
     assert!(other.merge(&one).is_err());
 }
 
@@ -83,12 +83,12 @@ proptest! {
         ends in prop::collection::vec(0..20_u64, 1..6),
         times in prop::array::uniform3(0..25_u64),
     ) {
-        let mut minters = [sample::minter(1), sample::minter(2), sample::minter(3)];
+        let mut allocators = [sample::dot_allocator(1), sample::dot_allocator(2), sample::dot_allocator(3)];
         let mut states = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");
             let local = (!states[at].version_vector().is_empty()).then(|| states[at].clone());
-            states[at] = put_expiring(local.as_ref(), &mut minters[at], id, end);
+            states[at] = put_expiring(local.as_ref(), &mut allocators[at], id, end);
             states[2] = merge_of(&states[2], &states[at]);
         }
         for (version_set, time) in states.iter_mut().zip(times) {
@@ -112,7 +112,7 @@ proptest! {
 
 #[test]
 fn two_values_under_one_id_stay_although_their_requests_have_one_hash() {
-    let one = sample::put(None, &mut sample::minter(1), 1, &[], Some("milk"));
-    let other = sample::put(None, &mut sample::minter(2), 1, &[], Some("eggs"));
+    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
+    let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("eggs"));
     assert_eq!(merge_of(&one, &other).siblings().len(), 2);
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Context, Dot, Minter, RetryStatus, Stamp, VersionSet, coordinate, receive};
+use crate::model::versions::{Context, Dot, DotAllocator, RetryStatus, Stamp, VersionSet, coordinate, receive};
 
 const REPLICAS: usize = 3;
 
@@ -53,7 +53,7 @@ type SeenWrites = BTreeSet<(Stamp, Dot)>;
 struct LwwModel {
     states: Vec<Option<VersionSet>>,
     seen_writes: Vec<SeenWrites>,
-    minters: Vec<Minter>,
+    allocators: Vec<DotAllocator>,
     /// The only client's latest causal context, and the (timestamp, dot) pairs that it represents in
     /// the model.
     last_read: (Context, SeenWrites),
@@ -66,7 +66,7 @@ impl LwwModel {
         Self {
             states: vec![None; REPLICAS],
             seen_writes: vec![SeenWrites::new(); REPLICAS],
-            minters: nodes.map(sample::minter).collect(),
+            allocators: nodes.map(sample::dot_allocator).collect(),
             last_read: (Context::default(), SeenWrites::new()),
             writes: 0,
         }
@@ -97,7 +97,7 @@ impl LwwModel {
                     return;
                 };
                 let local = self.states[to].as_ref();
-                let received = receive(local, incoming, &mut self.minters[to]);
+                let received = receive(local, incoming, &mut self.allocators[to]);
                 self.states[to] = Some(received.expect("no dot is reused").version_set);
                 let seen_writes = self.seen_writes[from].clone();
                 self.seen_writes[to].extend(seen_writes);
@@ -115,7 +115,7 @@ impl LwwModel {
         write.stamp = Some(Stamp::at_ms(wall_ms));
         write.context = self.last_read.0.clone();
         let local = self.states[replica].as_ref();
-        let version_set = sample::apply_write(local, &mut self.minters[replica], write);
+        let version_set = sample::apply_write(local, &mut self.allocators[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
         let stamp = version_set.stamp().expect("every version has one");
         let read = self.last_read.1.clone();
@@ -155,17 +155,17 @@ fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
         write.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
         write
     };
-    let first = sample::apply_write(None, &mut sample::minter(1), old(false));
+    let first = sample::apply_write(None, &mut sample::dot_allocator(1), old(false));
     let mut delete = sample::write(2, None);
     delete.stamp = Some(Stamp::at_ms(20));
     delete.context = first.context();
-    let deleted = sample::apply_write(Some(&first), &mut sample::minter(1), delete);
+    let deleted = sample::apply_write(Some(&first), &mut sample::dot_allocator(1), delete);
     // A stalled replica now executes its copy of the old write. It has seen a later write, but not the
     // delete.
     let mut another = sample::write(3, Some("another"));
     another.stamp = Some(Stamp::at_ms(25));
-    let stored = sample::apply_write(None, &mut sample::minter(2), another);
-    let late = sample::apply_write(Some(&stored), &mut sample::minter(2), old(true));
+    let stored = sample::apply_write(None, &mut sample::dot_allocator(2), another);
+    let late = sample::apply_write(Some(&stored), &mut sample::dot_allocator(2), old(true));
     let merged = merge_of(&late, &deleted);
     let live: Vec<_> = merged
         .live_values(0)
@@ -229,8 +229,8 @@ proptest! {
 
 #[test]
 fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
-    let mut one = sample::minter(1);
-    let mut two = sample::minter(2);
+    let mut one = sample::dot_allocator(1);
+    let mut two = sample::dot_allocator(2);
     let stamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
         write.stamp = Some(Stamp::at_ms(ms));

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::sample;
 use crate::model::versions::{
-    Context, ApplyOutcome, Delta, EPOCH_LEASE, Minter, OpId, Sibling, VersionSet, coordinate,
+    Context, ApplyOutcome, Delta, EPOCH_LEASE, DotAllocator, OpId, Sibling, VersionSet, coordinate,
     receive,
 };
 
@@ -80,7 +80,7 @@ type OpIdSet = BTreeSet<OpId>;
 /// The version sets and the model, side by side.
 pub(super) struct CausalModel {
     pub(super) states: Vec<Option<VersionSet>>,
-    minters: Vec<Minter>,
+    allocators: Vec<DotAllocator>,
     seen_ops: Vec<OpIdSet>,
     last_read: Vec<(Context, OpIdSet)>,
     /// Every write so far: its operation id, its causal context, and the writes that its author had seen.
@@ -95,7 +95,7 @@ impl CausalModel {
         let nodes = 1..=u8::try_from(REPLICAS).expect("a few");
         let mut world = Self {
             states: vec![None; REPLICAS],
-            minters: nodes.map(sample::minter).collect(),
+            allocators: nodes.map(sample::dot_allocator).collect(),
             seen_ops: vec![OpIdSet::new(); REPLICAS],
             last_read: vec![(Context::default(), OpIdSet::new()); CLIENTS],
             writes: Vec::new(),
@@ -127,9 +127,9 @@ impl CausalModel {
                 self.seen_ops[replica].clear();
             }
             HistoryStep::Restart { replica } => {
-                let start = self.minters[replica].boot_epoch() + EPOCH_LEASE;
-                let uuid = self.minters[replica].uuid();
-                self.minters[replica] = Minter::new(uuid, start, start + EPOCH_LEASE);
+                let start = self.allocators[replica].boot_epoch() + EPOCH_LEASE;
+                let uuid = self.allocators[replica].uuid();
+                self.allocators[replica] = DotAllocator::new(uuid, start, start + EPOCH_LEASE);
             }
             HistoryStep::Retry { replica, writes_ago } => {
                 if let Some(first) = self.writes.iter().nth_back(writes_ago) {
@@ -156,8 +156,8 @@ impl CausalModel {
         let mut write = sample::write(op.id, Some("value"));
         write.context = context.clone();
         let local = self.states[replica].as_ref();
-        match coordinate(local, &mut self.minters[replica], write) {
-            ApplyOutcome::Minted { version_set, .. } => {
+        match coordinate(local, &mut self.allocators[replica], write) {
+            ApplyOutcome::NewVersion { version_set, .. } => {
                 self.seen_ops[replica].extend(past);
                 self.seen_ops[replica].insert(op);
                 if let Some(before) = local {
@@ -180,8 +180,8 @@ impl CausalModel {
     fn reuse_op_id(&mut self, replica: usize, op: OpId) {
         let write = sample::write(op.id, Some("another value"));
         let local = self.states[replica].as_ref();
-        let outcome = coordinate(local, &mut self.minters[replica], write);
-        if let ApplyOutcome::Minted { version_set, .. } = outcome {
+        let outcome = coordinate(local, &mut self.allocators[replica], write);
+        if let ApplyOutcome::NewVersion { version_set, .. } = outcome {
             self.states[replica] = Some(version_set);
         }
     }
@@ -191,7 +191,7 @@ impl CausalModel {
             return;
         };
         let local = self.states[to].as_ref();
-        let received = receive(local, incoming, &mut self.minters[to]).expect("no dot is reused");
+        let received = receive(local, incoming, &mut self.allocators[to]).expect("no dot is reused");
         self.states[to] = Some(received.version_set);
         let events = self.seen_ops[from].clone();
         self.seen_ops[to].extend(events);
@@ -206,7 +206,7 @@ impl CausalModel {
         let mut state = delta.outline.clone();
         let local = self.states[to].as_ref();
         if state.complete_delta(&delta.base, local) {
-            let received = receive(local, state, &mut self.minters[to]).expect("no dot is reused");
+            let received = receive(local, state, &mut self.allocators[to]).expect("no dot is reused");
             let is_empty = |(_, version): (_, &Sibling)| version.value.as_deref() == Some(b"");
             assert!(!received.version_set.siblings().any(is_empty));
             self.states[to] = Some(received.version_set);

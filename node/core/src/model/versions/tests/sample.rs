@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Context, ApplyOutcome, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps, RetryStatus,
+    Actor, Context, ApplyOutcome, Dot, DotAllocator, ModeState, OpHash, OpId, RecentOp, RecentOps, RetryStatus,
     Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
@@ -19,8 +19,8 @@ pub(crate) fn uuid(node: u8) -> NodeUuid {
 }
 
 /// Returns the generator of actors for a test node that has never restarted.
-pub(crate) fn minter(node: u8) -> Minter {
-    Minter::new(uuid(node), 1, 10_001)
+pub(crate) fn dot_allocator(node: u8) -> DotAllocator {
+    DotAllocator::new(uuid(node), 1, 10_001)
 }
 
 pub(crate) fn op(id: u128) -> OpId {
@@ -59,10 +59,10 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
 /// Applies a write to `local`, and returns the key's new state. The write must create a new version.
 pub(crate) fn apply_write(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    dot_allocator: &mut DotAllocator,
     write: VersionWrite,
 ) -> VersionSet {
-    let ApplyOutcome::Minted { version_set, .. } = coordinate(local, minter, write) else {
+    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(local, dot_allocator, write) else {
         panic!("the write was not given a dot");
     };
     version_set
@@ -71,7 +71,7 @@ pub(crate) fn apply_write(
 /// The state after a write whose author has read `seen`.
 pub(crate) fn put(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    dot_allocator: &mut DotAllocator,
     id: u128,
     seen: &[&VersionSet],
     value: Option<&str>,
@@ -82,7 +82,7 @@ pub(crate) fn put(
         read.merge(version_set).expect("samples do not conflict");
     }
     write.context = read.context();
-    apply_write(local, minter, write)
+    apply_write(local, dot_allocator, write)
 }
 
 fn op_id() -> impl Strategy<Value = OpId> {

@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::sample::{self, NOW_MS, apply_write, minter, put};
-use crate::model::versions::{ApplyOutcome, Minter, VersionSet, VersionWrite, coordinate};
+use super::sample::{self, NOW_MS, apply_write, dot_allocator, put};
+use crate::model::versions::{ApplyOutcome, DotAllocator, VersionSet, VersionWrite, coordinate};
 
 /// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
@@ -28,27 +28,27 @@ fn expiries(state: &VersionSet) -> Vec<Option<u64>> {
 }
 
 /// Applies an add. A greater `id` is that of a later one.
-fn add(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: Option<u64>) -> VersionSet {
+fn add(local: &VersionSet, dot_allocator: &mut DotAllocator, id: u128, end_ms: Option<u64>) -> VersionSet {
     let mut add = sample::write(id, Some(""));
     add.expires_at_ms = end_ms;
     let pruned = local.without_old_adds(&add);
-    apply_write(pruned.as_ref().or(Some(local)), minter, add)
+    apply_write(pruned.as_ref().or(Some(local)), dot_allocator, add)
 }
 
-fn expiring_value(minter: &mut Minter) -> VersionSet {
+fn expiring_value(dot_allocator: &mut DotAllocator) -> VersionSet {
     let mut write = sample::write(1, Some("open"));
     write.expires_at_ms = Some(NOW_MS + 1);
-    apply_write(None, minter, write)
+    apply_write(None, dot_allocator, write)
 }
 
-fn renew(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: u64) -> VersionSet {
+fn renew(local: &VersionSet, dot_allocator: &mut DotAllocator, id: u128, end_ms: u64) -> VersionSet {
     let mut write = sample::write(id, None);
     write.expires_at_ms = Some(end_ms);
-    let ApplyOutcome::Minted {
+    let ApplyOutcome::NewVersion {
         dot,
         mut version_set,
         ..
-    } = coordinate(Some(local), minter, write)
+    } = coordinate(Some(local), dot_allocator, write)
     else {
         panic!("the renewal is new");
     };
@@ -61,7 +61,7 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
     for (earlier, retried, is_unseen) in
         (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
     {
-        let [mut one, mut other] = [1, 2].map(minter);
+        let [mut one, mut other] = [1, 2].map(dot_allocator);
         let mut near =
             (0..earlier).fold(VersionSet::new(), |state, id| add(&state, &mut one, id, None));
         let mut far = near.clone();
@@ -84,45 +84,45 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
 
 #[test]
 fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
-    let mut minter = minter(1);
-    let mut state = add(&VersionSet::new(), &mut minter, 1, None);
+    let mut dot_allocator = dot_allocator(1);
+    let mut state = add(&VersionSet::new(), &mut dot_allocator, 1, None);
     for (id, end_ms, expected_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
-        state = add(&state, &mut minter, id, Some(NOW_MS + end_ms));
+        state = add(&state, &mut dot_allocator, id, Some(NOW_MS + end_ms));
         assert_eq!(expiries(&state), [Some(NOW_MS + expected_ms)]);
     }
 }
 
 #[test]
 fn adds_never_replace_a_value() {
-    let mut minter = minter(1);
-    let value = put(None, &mut minter, 1, &[], Some("kept"));
+    let mut dot_allocator = dot_allocator(1);
+    let value = put(None, &mut dot_allocator, 1, &[], Some("kept"));
     let state = (2..20).fold(value, |state, id| {
-        add(&state, &mut minter, id, Some(NOW_MS + 5))
+        add(&state, &mut dot_allocator, id, Some(NOW_MS + 5))
     });
     assert_eq!(expiries(&state), [None, Some(NOW_MS + 5)]);
 }
 
 #[test]
 fn another_write_under_a_known_id_is_no_retry() {
-    let mut minter = minter(1);
+    let mut dot_allocator = dot_allocator(1);
     let write = |request_hash| VersionWrite {
         request_hash,
         ..sample::write(1, Some("open"))
     };
-    let state = apply_write(None, &mut minter, write(7));
+    let state = apply_write(None, &mut dot_allocator, write(7));
     assert!(matches!(
-        coordinate(Some(&state), &mut minter, write(7)),
+        coordinate(Some(&state), &mut dot_allocator, write(7)),
         ApplyOutcome::AlreadyApplied
     ));
     assert!(matches!(
-        coordinate(Some(&state), &mut minter, write(8)),
+        coordinate(Some(&state), &mut dot_allocator, write(8)),
         ApplyOutcome::OpIdReused
     ));
 }
 
 #[test]
 fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
-    let [mut one, mut other] = [1, 2].map(minter);
+    let [mut one, mut other] = [1, 2].map(dot_allocator);
     let mut near = VersionSet::new();
     let mut far = add(&near, &mut other, 1, None);
     for writer in 0..20 {
@@ -136,25 +136,25 @@ fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
 
 #[test]
 fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
-    let read = expiring_value(&mut minter(1));
-    let renewed = renew(&read, &mut minter(2), 2, NOW_MS + 9);
+    let read = expiring_value(&mut dot_allocator(1));
+    let renewed = renew(&read, &mut dot_allocator(2), 2, NOW_MS + 9);
     assert!(!read.includes(&renewed));
     assert_ne!(
         read.context_at(NOW_MS).values_hash,
         renewed.context_at(NOW_MS).values_hash
     );
     for (value, left) in [(None, vec![]), (Some("other"), vec![None])] {
-        let replaced = put(Some(&read), &mut minter(3), 3, &[&read], value);
+        let replaced = put(Some(&read), &mut dot_allocator(3), 3, &[&read], value);
         assert_eq!(expiries(&merge_of(&replaced, &renewed)), left);
     }
 }
 
 #[test]
 fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
-    let mut second = minter(2);
+    let mut second = dot_allocator(2);
     let read = expiring_value(&mut second);
     let renewed = renew(&read, &mut second, 2, NOW_MS + 9);
-    let duplicate = expiring_value(&mut minter(1));
+    let duplicate = expiring_value(&mut dot_allocator(1));
     for mut behind in [merge_of(&duplicate, &read), duplicate, read.clone()] {
         assert_eq!(expiries(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         assert!(behind.expire(NOW_MS + 1));
@@ -171,11 +171,11 @@ proptest! {
     fn renewed_copies_merge_in_any_order(
         steps in prop::collection::vec((0..3_u8, 0..3_usize, 0..3_usize, 1..5_u64), 0..20),
     ) {
-        let mut minters = [1, 2, 3].map(minter);
-        let mut state = minters.each_mut().map(expiring_value);
+        let mut allocators = [1, 2, 3].map(dot_allocator);
+        let mut state = allocators.each_mut().map(expiring_value);
         for (id, (step, at, from, ms)) in (2..).zip(steps) {
             match step {
-                0 => state[at] = renew(&state[at], &mut minters[at], id, NOW_MS + ms),
+                0 => state[at] = renew(&state[at], &mut allocators[at], id, NOW_MS + ms),
                 1 => state[at] = merge_of(&state[at], &state[from]),
                 _ => _ = state[at].expire(NOW_MS + ms),
             }

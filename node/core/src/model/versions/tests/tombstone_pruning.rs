@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, apply_write, minter, put, write};
-use crate::model::versions::{Context, Minter, VersionSet, mode::siblings::ExpiredValueLimits, receive};
+use super::sample::{NOW_MS, apply_write, dot_allocator, put, write};
+use crate::model::versions::{Context, DotAllocator, VersionSet, mode::siblings::ExpiredValueLimits, receive};
 
 const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
     count: 2,
@@ -41,7 +41,7 @@ fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
 struct PruningModel {
     prunes: bool,
     states: Vec<VersionSet>,
-    minters: Vec<Minter>,
+    allocators: Vec<DotAllocator>,
     last_context: Context,
     writes: u128,
 }
@@ -51,7 +51,7 @@ impl PruningModel {
         Self {
             prunes,
             states: vec![VersionSet::new(); 3],
-            minters: vec![minter(1), minter(2), minter(3)],
+            allocators: vec![dot_allocator(1), dot_allocator(2), dot_allocator(3)],
             last_context: Context::default(),
             writes: 0,
         }
@@ -72,13 +72,13 @@ impl PruningModel {
                     .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
                     .filter(|_| self.prunes);
                 let local = pruned.as_ref().unwrap_or(state);
-                self.states[at] = apply_write(Some(local), &mut self.minters[at], write);
+                self.states[at] = apply_write(Some(local), &mut self.allocators[at], write);
             }
             HistoryStep::Read { at } => self.last_context = self.states[at].context(),
             HistoryStep::Send { from, to } => {
                 let incoming = self.states[from].clone();
                 let local = &self.states[to];
-                let received = receive(Some(local), incoming, &mut self.minters[to]);
+                let received = receive(Some(local), incoming, &mut self.allocators[to]);
                 self.states[to] = received.expect("no dot is reused").version_set;
             }
         }
@@ -115,13 +115,13 @@ proptest! {
 
 #[test]
 fn deletes_without_a_context_leave_one_version() {
-    let mut minter = minter(1);
-    let mut state = put(None, &mut minter, 0, &[], None);
+    let mut dot_allocator = dot_allocator(1);
+    let mut state = put(None, &mut dot_allocator, 0, &[], None);
     for id in 1..200 {
         let pruned = state
             .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
             .expect("a tombstone");
-        state = put(Some(&pruned), &mut minter, id, &[], None);
+        state = put(Some(&pruned), &mut dot_allocator, id, &[], None);
         assert_eq!(state.siblings().len(), 1);
         assert!(state.find_op(super::sample::op(id - 1)).is_some());
     }
@@ -129,12 +129,12 @@ fn deletes_without_a_context_leave_one_version() {
 
 #[test]
 fn of_expired_values_those_stay_that_expire_last() {
-    let mut minter = minter(1);
+    let mut dot_allocator = dot_allocator(1);
     let mut state = VersionSet::new();
     for id in 1..=5 {
         let mut write = write(id, Some("milk"));
         write.expires_at_ms = Some(NOW_MS - 10 + u64::try_from(id).expect("small"));
-        state = apply_write(Some(&state), &mut minter, write);
+        state = apply_write(Some(&state), &mut dot_allocator, write);
     }
     let ids = |state: &VersionSet| -> Vec<u128> {
         state.siblings().map(|(_, sibling)| sibling.op.id).collect()
@@ -153,9 +153,9 @@ fn of_expired_values_those_stay_that_expire_last() {
 
 #[test]
 fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
-    let value = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let value = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     for (id, remembered) in [(1, 0), (2, 1)] {
-        let mut both = put(None, &mut minter(2), id, &[], None);
+        let mut both = put(None, &mut dot_allocator(2), id, &[], None);
         both.merge(&value).unwrap();
         let pruned = both.without_dead_versions(NOW_MS, EXPIRED_LIMITS).unwrap();
         assert_eq!(pruned.superseded_ops().count(), remembered);

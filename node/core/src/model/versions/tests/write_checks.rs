@@ -2,14 +2,14 @@
 
 use quorate_wire::Limit;
 
-use super::sample::{apply_write, minter, put, write};
+use super::sample::{apply_write, dot_allocator, put, write};
 use crate::model::versions::{
-    WriteChecks, ApplyOutcome, Minter, Precondition, Rejection, Stamp, VersionSet, VersionWrite,
+    WriteChecks, ApplyOutcome, DotAllocator, Precondition, Rejection, Stamp, VersionSet, VersionWrite,
     mode::{lww, set, siblings},
 };
 
 type ApplyFn =
-    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Rejection>;
+    fn(Option<&VersionSet>, &mut DotAllocator, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Rejection>;
 
 struct TestWrite {
     apply: ApplyFn,
@@ -33,7 +33,7 @@ fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize
 fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Rejection> {
     (intent.apply)(
         local,
-        &mut minter(2),
+        &mut dot_allocator(2),
         intent.write.clone(),
         &intent.admission,
     )
@@ -50,13 +50,13 @@ fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
 
 #[test]
 fn a_write_done_already_is_answered_however_little_space_there_is() {
-    let done = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let done = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     check(Some(&done), &test_write(1, Some("milk"), true, 1)).unwrap();
 }
 
 #[test]
 fn where_the_last_write_wins_one_version_is_not_too_many() {
-    let one = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let one = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let mut second = test_write(2, Some("eggs"), false, 1);
     second.apply = lww::put;
     second.write.stamp = Some(Stamp::at_ms(1));
@@ -65,9 +65,9 @@ fn where_the_last_write_wins_one_version_is_not_too_many() {
 
 #[test]
 fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
-    let mut minter = minter(1);
-    let one = put(None, &mut minter, 1, &[], Some("milk"));
-    let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
+    let mut dot_allocator = dot_allocator(1);
+    let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
+    let two = put(Some(&one), &mut dot_allocator, 2, &[], Some("eggs"));
     let mut third = test_write(3, Some("tea"), false, 2);
     let rejected = check(Some(&two), &third).unwrap_err();
     assert_eq!(rejected, Rejection::TooManySiblings(2));
@@ -77,9 +77,9 @@ fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
 
 #[test]
 fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
-    let mut minter = minter(1);
-    let one = put(None, &mut minter, 1, &[], Some("milk"));
-    let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
+    let mut dot_allocator = dot_allocator(1);
+    let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
+    let two = put(Some(&one), &mut dot_allocator, 2, &[], Some("eggs"));
     let too_large = |held, bytes| {
         Err(Rejection::SiblingsTooLarge {
             held,
@@ -101,9 +101,9 @@ fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
 
 #[test]
 fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
-    let mut minter = minter(1);
-    let one = put(None, &mut minter, 1, &[], Some(""));
-    let two = put(Some(&one), &mut minter, 2, &[], Some(""));
+    let mut dot_allocator = dot_allocator(1);
+    let one = put(None, &mut dot_allocator, 1, &[], Some(""));
+    let two = put(Some(&one), &mut dot_allocator, 2, &[], Some(""));
     check(Some(&two), &test_write(3, Some("tea"), false, 2)).unwrap();
     let mut third = test_write(3, Some(""), false, 1);
     assert_eq!(check(Some(&two), &third), Err(Rejection::TooManySiblings(2)));
@@ -113,13 +113,13 @@ fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
 
 #[test]
 fn only_live_versions_count_as_siblings() {
-    let mut minter = minter(1);
+    let mut dot_allocator = dot_allocator(1);
     let mut expiring = write(1, Some("milk"));
     expiring.expires_at_ms = Some(expiring.now_ms);
-    let one = apply_write(None, &mut minter, expiring);
-    let two = put(Some(&one), &mut minter, 2, &[], None);
+    let one = apply_write(None, &mut dot_allocator, expiring);
+    let two = put(Some(&one), &mut dot_allocator, 2, &[], None);
     check(Some(&two), &test_write(3, Some("tea"), false, 1)).unwrap();
-    let three = put(Some(&two), &mut minter, 3, &[], Some("tea"));
+    let three = put(Some(&two), &mut dot_allocator, 3, &[], Some("tea"));
     let rejected = check(Some(&three), &test_write(4, Some("eggs"), false, 1));
     assert_eq!(rejected, Err(Rejection::TooManySiblings(1)));
     check(Some(&three), &test_write(5, None, false, 1)).unwrap();
@@ -127,25 +127,25 @@ fn only_live_versions_count_as_siblings() {
 
 #[test]
 fn siblings_that_differ_are_not_renewed() {
-    let milk = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let renewal = TestWrite {
         apply: siblings::renewal::renew,
         ..test_write(3, None, false, 100)
     };
     for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Rejection::ValuesDiffer))] {
-        let both = put(Some(&milk), &mut minter(3), 2, &[], Some(other));
+        let both = put(Some(&milk), &mut dot_allocator(3), 2, &[], Some(other));
         assert_eq!(check(Some(&both), &renewal), outcome);
     }
 }
 
 #[test]
 fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
-    let mut minter = minter(1);
+    let mut dot_allocator = dot_allocator(1);
     let mut expiring = write(1, Some("milk"));
     let end_ms = expiring.now_ms + 10;
     expiring.expires_at_ms = Some(end_ms);
-    let alone = apply_write(None, &mut minter, expiring);
-    let with_sibling = put(Some(&alone), &mut minter, 2, &[], Some("eggs"));
+    let alone = apply_write(None, &mut dot_allocator, expiring);
+    let with_sibling = put(Some(&alone), &mut dot_allocator, 2, &[], Some("eggs"));
     for state in [&alone, &with_sibling] {
         for (read_ms, now_ms, outcome) in [
             (end_ms - 2, end_ms - 1, Ok(())),
@@ -171,14 +171,14 @@ fn an_update_inherits_a_renewal_only_from_a_replica_that_is_not_behind_its_read(
         let mut next = test_write(id.into(), Some("tea"), false, 100);
         next.write.context = read.context_at(next.write.now_ms);
         next.write.expires_at_ms = Some(end_ms);
-        let result = apply(Some(local), &mut minter(id), next.write, &next.admission);
-        let Ok(ApplyOutcome::Minted { version_set, .. }) = result else {
+        let result = apply(Some(local), &mut dot_allocator(id), next.write, &next.admission);
+        let Ok(ApplyOutcome::NewVersion { version_set, .. }) = result else {
             panic!("{result:?}");
         };
         version_set
     };
     let [early, late] = [10, 20].map(|ms| write(1, None).now_ms + ms);
-    let milk = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let once = apply(siblings::renewal::renew, &milk, &milk, 2, early);
     let twice = apply(siblings::renewal::renew, &once, &once, 3, late);
     for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {

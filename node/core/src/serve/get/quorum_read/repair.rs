@@ -363,7 +363,7 @@ impl ReadOp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::versions::tests::sample::{minter, put};
+    use crate::model::versions::tests::sample::{dot_allocator, put};
 
     /// Returns for each response whether its replica is repaired.
     fn repaired<const N: usize>(responses: [Option<&VersionSet>; N]) -> [bool; N] {
@@ -380,9 +380,9 @@ mod tests {
 
     #[test]
     fn read_repair_updates_replicas_that_missed_a_put_or_delete() {
-        let old = put(None, &mut minter(1), 1, &[], Some("old"));
+        let old = put(None, &mut dot_allocator(1), 1, &[], Some("old"));
         for value in [Some("new"), None] {
-            let new = put(Some(&old), &mut minter(2), 2, &[&old], value);
+            let new = put(Some(&old), &mut dot_allocator(2), 2, &[&old], value);
             assert_eq!(
                 repaired([Some(&old), Some(&new), None]),
                 [true, false, true]
@@ -392,13 +392,13 @@ mod tests {
 
     #[test]
     fn read_repair_updates_both_replicas_of_concurrent_versions() {
-        let [a, b] = [1, 2].map(|node| put(None, &mut minter(node), node.into(), &[], Some("v")));
+        let [a, b] = [1, 2].map(|node| put(None, &mut dot_allocator(node), node.into(), &[], Some("v")));
         assert_eq!(repaired([Some(&a), Some(&b)]), [true, true]);
     }
 
     #[test]
     fn read_repair_skips_equal_replicas_and_absent_keys() {
-        let record = put(None, &mut minter(1), 1, &[], Some("v"));
+        let record = put(None, &mut dot_allocator(1), 1, &[], Some("v"));
         assert_eq!(repaired([Some(&record), Some(&record)]), [false, false]);
         assert_eq!(repaired([None, None]), [false, false]);
     }

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     model::versions::{
         ContextKey,
-        tests::sample::{minter, put},
+        tests::sample::{dot_allocator, put},
     },
     storage::{
         BucketId,
@@ -55,7 +55,7 @@ impl SectionsModel {
     fn stage(&mut self, number: u8, value: Option<u8>) {
         let key = item(number);
         let record = value.map(|value| {
-            let state = put(None, &mut minter(9), 9, &[], Some(&value.to_string()));
+            let state = put(None, &mut dot_allocator(9), 9, &[], Some(&value.to_string()));
             format::encode(&key, &Record::of(state))
         });
         let row = self.sections.on_write_staged(&key, record.is_none());

@@ -10,7 +10,7 @@ use quorate_ring::NodeUuid;
 
 use super::{state::*, *};
 use crate::{
-    model::versions::{Minter, OpHash, VersionSet, digest, receive},
+    model::versions::{DotAllocator, OpHash, VersionSet, digest, receive},
     storage::{BucketId, RecordKey, format},
 };
 
@@ -59,7 +59,7 @@ impl ModelReplica {
 }
 
 struct CounterModel {
-    nodes: [(Minter, ModelReplica); 5],
+    nodes: [(DotAllocator, ModelReplica); 5],
     unacknowledged: BTreeSet<Dot>,
     /// A message on its way, and what a client has read.
     message: ModelReplica,
@@ -87,7 +87,7 @@ impl CounterModel {
     fn run(history: &str, recent_max: usize) -> Self {
         let mut world = Self {
             nodes: std::array::from_fn(|node| {
-                (Minter::new(uuid(node), 1, u64::MAX), ModelReplica::default())
+                (DotAllocator::new(uuid(node), 1, u64::MAX), ModelReplica::default())
             }),
             unacknowledged: BTreeSet::new(),
             message: ModelReplica::default(),
@@ -188,7 +188,7 @@ impl CounterModel {
             op: OpHash::new(op.into()),
             amount: amount(op),
         };
-        let (minter, replica) = &mut self.nodes[node];
+        let (dot_allocator, replica) = &mut self.nodes[node];
         let mut counter = replica.counter();
         if op <= self.last_retired_op || is_beyond || counter.check_retry(increment, op.into(), is_retry).is_err()
         {
@@ -197,10 +197,10 @@ impl CounterModel {
         *self.sent_ops.entry(op).or_default() |= !is_retry && outcome.is_none();
         counter.expire(self.now_ms);
         let fresh = counter.new_window_end(self.now_ms, self.lifetime);
-        let newest = counter.newest_actor_of(minter.uuid());
+        let newest = counter.newest_actor_of(dot_allocator.uuid());
         let reuses_actor = newest.is_none_or(|actor| !counter.shard_ends_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
-        let (actor, _) = minter.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
+        let (actor, _) = dot_allocator.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
         counter.enter_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
@@ -228,8 +228,8 @@ impl CounterModel {
     }
 
     fn restart(&mut self, node: usize) {
-        let minter = &mut self.nodes[node].0;
-        *minter = Minter::new(uuid(node), minter.allocate_epoch().unwrap(), u64::MAX);
+        let dot_allocator = &mut self.nodes[node].0;
+        *dot_allocator = DotAllocator::new(uuid(node), dot_allocator.allocate_epoch().unwrap(), u64::MAX);
     }
 
     fn delete(&mut self, node: usize) {
@@ -254,7 +254,7 @@ impl CounterModel {
     }
 
     fn deliver(&mut self, node: usize, message: &ModelReplica) {
-        let (minter, replica) = &mut self.nodes[node];
+        let (dot_allocator, replica) = &mut self.nodes[node];
         let Some(version_set) = message
             .state
             .clone()
@@ -266,7 +266,7 @@ impl CounterModel {
         let bytes = format::encode(&key, &format::Record::of(version_set));
         let incoming = format::decode(&key, &bytes).unwrap().version_set;
         assert_eq!(Some(&incoming), message.state.as_ref());
-        let merged = receive(replica.state.as_ref(), incoming, minter)
+        let merged = receive(replica.state.as_ref(), incoming, dot_allocator)
             .unwrap()
             .version_set;
         if let Some(before) = &replica.state {
@@ -288,10 +288,10 @@ impl CounterModel {
         let first = self.nodes[0].1.counter();
         let mut base = first.propose(&directories, self.last_retired_op.into())?;
         base.round.number = self.nodes[0].0.allocate_epoch().ok()?;
-        for (minter, replica) in &mut self.nodes[..OWNERS] {
+        for (dot_allocator, replica) in &mut self.nodes[..OWNERS] {
             let mut counter = replica.counter();
             let is_counting = counter
-                .newest_actor_of(minter.uuid())
+                .newest_actor_of(dot_allocator.uuid())
                 .is_some_and(|own| base.actors.contains(&own));
             counter
                 .part(&base)

@@ -16,7 +16,7 @@ use crate::model::{
         write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::short_hash,
-        mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
         version_set::{VersionSet, superseded_op},
     },
 };
@@ -27,7 +27,7 @@ const EXPIRED_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 /// Applies a write to `local`, the merged state of its key.
 pub(crate) fn apply(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     mut write: VersionWrite,
     admission: &WriteChecks,
     edit: Edit,
@@ -54,8 +54,8 @@ pub(crate) fn apply(
         .unwrap_or_default();
     // The context stays out of the version vector: it covers all fields, and the write replaces only some.
     let context = mem::take(&mut write.context);
-    let mut coordinated = mint(local, minter, write.clone());
-    let ApplyOutcome::Minted {
+    let mut coordinated = allocate_dot(local, allocator, write.clone());
+    let ApplyOutcome::NewVersion {
         dot, version_set, ..
     } = &mut coordinated
     else {
@@ -192,7 +192,7 @@ fn check_applicable(
 
 /// Gives a write its dot, unless it is a retry. The new state has only the version vector and the
 /// operation ids.
-fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite) -> ApplyOutcome {
+fn allocate_dot(local: Option<&VersionSet>, allocator: &mut DotAllocator, mut write: VersionWrite) -> ApplyOutcome {
     // The id of a backdated write is remembered under the time when it was sent.
     write.written_at_ms = write.written_at_ms.max(write.sent_ms.unwrap_or(0));
     let history = local.map(|local| VersionSet {
@@ -201,8 +201,8 @@ fn mint(local: Option<&VersionSet>, minter: &mut Minter, mut write: VersionWrite
         ..VersionSet::new()
     });
     let now_ms = write.now_ms;
-    let mut coordinated = coordinate(history.as_ref(), minter, write);
-    if let ApplyOutcome::Minted { version_set, .. } = &mut coordinated
+    let mut coordinated = coordinate(history.as_ref(), allocator, write);
+    if let ApplyOutcome::NewVersion { version_set, .. } = &mut coordinated
         && let Some((_, version)) = version_set.siblings.pop()
     {
         let recent = &mut version_set.recent_ops;

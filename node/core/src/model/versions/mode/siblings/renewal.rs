@@ -11,7 +11,7 @@ use std::mem;
 use crate::model::versions::{
     write_checks::{WriteChecks, Precondition, Rejection},
     dot::Dot,
-    mint::{ApplyOutcome, Minter, VersionWrite, coordinate},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     mode::interface::{PreReadRule, WriteRules},
     version_set::{Sibling, VersionSet, superseded_op},
 };
@@ -27,7 +27,7 @@ pub(crate) const RENEW_RULES: WriteRules = WriteRules {
 /// Applies a renewal to `local`, the merged state of its key. All live values must be equal.
 pub(crate) fn renew(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     mut write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
@@ -48,8 +48,8 @@ pub(crate) fn renew(
         }
     }
     // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
-    let mut coordinated = coordinate(Some(local), minter, write);
-    if let ApplyOutcome::Minted {
+    let mut coordinated = coordinate(Some(local), allocator, write);
+    if let ApplyOutcome::NewVersion {
         dot, version_set, ..
     } = &mut coordinated
     {
@@ -62,7 +62,7 @@ pub(crate) fn renew(
 /// takes the latest current expiry of those values instead.
 pub(crate) fn put_keeping_expiry(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     mut write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
@@ -78,7 +78,7 @@ pub(crate) fn put_keeping_expiry(
             write.expires_at_ms = latest.expires_at_ms;
         }
     }
-    super::put(local, minter, write, admission)
+    super::put(local, allocator, write, admission)
 }
 
 impl Sibling {

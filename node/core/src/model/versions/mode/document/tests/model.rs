@@ -383,7 +383,7 @@ proptest! {
             prop_assert!(replicas.states[at].version_vector().is_empty() || replicas.read(at).contains('a'));
             // Nor does a write that has seen none of them hide them all.
             let mut outside = Replicas::new();
-            outside.minters[0] = sample::minter(4);
+            outside.allocators[0] = sample::dot_allocator(4);
             outside.write(0, &Request::new(EditKind::Patch, 9, r#"{"a":9}"#));
             let is_merged = outside.states[0].merge(&replicas.states[at]).unwrap();
             prop_assert_eq!(is_merged, outside.read(0).contains("/a="));

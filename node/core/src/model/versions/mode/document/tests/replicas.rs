@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        WriteChecks, Context, ContextKey, ApplyOutcome, Minter, Precondition, Rejection, RetryStatus,
+        WriteChecks, Context, ContextKey, ApplyOutcome, DotAllocator, Precondition, Rejection, RetryStatus,
         VersionSet, VersionWrite,
         mode::document::{
             edit::{Edit, EditKind},
@@ -68,14 +68,14 @@ impl Request {
 
 pub(super) struct Replicas {
     pub(super) states: [VersionSet; 3],
-    pub(super) minters: [Minter; 3],
+    pub(super) allocators: [DotAllocator; 3],
 }
 
 impl Replicas {
     pub(super) fn new() -> Self {
         Self {
             states: <_>::default(),
-            minters: [1, 2, 3].map(sample::minter),
+            allocators: [1, 2, 3].map(sample::dot_allocator),
         }
     }
 
@@ -98,12 +98,12 @@ impl Replicas {
         let local = Some(&self.states[at]).filter(|state| !state.version_vector().is_empty());
         let outcome = apply(
             local,
-            &mut self.minters[at],
+            &mut self.allocators[at],
             request.write.clone(),
             &admission,
             edit,
         )?;
-        let ApplyOutcome::Minted { version_set, .. } = outcome else {
+        let ApplyOutcome::NewVersion { version_set, .. } = outcome else {
             assert_eq!(outcome, ApplyOutcome::AlreadyApplied);
             return Ok(false);
         };

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::replicas::{Replicas, Request, encode, key};
 use crate::{
     model::versions::{
-        Minter, Precondition, RECENT_WINDOW_MS, Rejection,
+        DotAllocator, Precondition, RECENT_WINDOW_MS, Rejection,
         mode::document::edit::EditKind,
         tests::sample::{NOW_MS, uuid},
     },
@@ -491,7 +491,7 @@ fn a_patch_counts_the_top_fields_that_come_and_go() {
 fn compaction_keeps_the_actors_of_live_fields() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
     for restart in 1..=3 {
-        replicas.minters[0] = Minter::new(uuid(1), restart * 10, 100);
+        replicas.allocators[0] = DotAllocator::new(uuid(1), restart * 10, 100);
         replicas.write(0, &patch(restart, r#"{"b":1}"#));
     }
     replicas.states[0] = replicas.states[0].with_pruned_vector();

@@ -29,7 +29,7 @@ const EPOCHS_LOW_WATERMARK: u64 = EPOCH_LEASE / 5;
 /// Hands out actor epochs: the numbers that, with the node's UUID, form an [`Actor`]. Each is used once,
 /// and comes from a range reserved on disk (the *lease*).
 #[derive(Debug)]
-pub struct Minter {
+pub struct DotAllocator {
     uuid: NodeUuid,
     boot_epoch: u64,
     next_epoch: u64,
@@ -42,7 +42,7 @@ pub struct Minter {
 #[error("all leased key epochs are used and the next lease is not durable yet")]
 pub struct LeaseExhausted;
 
-impl Minter {
+impl DotAllocator {
     /// Makes a minter for the epochs from `lease_start` up to, but not including, `lease_end`. No
     /// earlier process of this data directory may have been allowed to use any of them.
     ///
@@ -134,12 +134,12 @@ impl Minter {
         let rule = actor_rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
-            None => self.mint_with_new_actor()?,
+            None => self.dot_of_new_actor()?,
         };
         Ok((dot.actor, rule))
     }
 
-    fn mint_with_new_actor(&mut self) -> Result<Dot, LeaseExhausted> {
+    fn dot_of_new_actor(&mut self) -> Result<Dot, LeaseExhausted> {
         let epoch = self.allocate_epoch()?;
         let actor = Actor {
             uuid: self.uuid,
@@ -190,7 +190,7 @@ impl VersionWrite {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyOutcome {
     /// A new version was created.
-    Minted {
+    NewVersion {
         /// The dot of the new version.
         dot: Dot,
         /// The new state of the key, to be stored and replicated.
@@ -214,17 +214,17 @@ pub enum ApplyOutcome {
 #[must_use]
 pub fn coordinate(
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
 ) -> ApplyOutcome {
     let vector = local.map(VersionSet::version_vector);
     let rule = actor_rules::for_write(
-        minter.uuid,
-        minter.boot_epoch,
+        allocator.uuid,
+        allocator.boot_epoch,
         vector,
         &write.context.vector,
     );
-    coordinate_with_rule(rule, local, minter, write)
+    coordinate_with_rule(rule, local, allocator, write)
 }
 
 /// Applies a write to this node's state of the key, like [`coordinate`]. But here the caller decides
@@ -233,7 +233,7 @@ pub fn coordinate(
 pub fn coordinate_with_rule(
     rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
     write: VersionWrite,
 ) -> ApplyOutcome {
     if let Some(hash) = local.and_then(|local| local.find_op(write.op)) {
@@ -250,14 +250,14 @@ pub fn coordinate_with_rule(
     if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
         return ApplyOutcome::TooOld;
     }
-    let fresh = match rule.map(|_| minter.mint_with_new_actor()).transpose() {
+    let fresh = match rule.map(|_| allocator.dot_of_new_actor()).transpose() {
         Ok(fresh) => fresh,
         Err(LeaseExhausted) => return ApplyOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let stamp = write.stamp_over(&version_set);
     version_set.discard_seen_versions(&write.context, write.written_at_ms, write.now_ms);
-    let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), minter.uuid));
+    let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), allocator.uuid));
     let sibling = Sibling {
         value: write.value,
         content_type: write.content_type,
@@ -272,7 +272,7 @@ pub fn coordinate_with_rule(
     } else {
         version_set.add(dot, sibling);
     }
-    ApplyOutcome::Minted {
+    ApplyOutcome::NewVersion {
         dot,
         version_set,
         rule,
@@ -322,11 +322,11 @@ pub enum ReceiveError {
 pub fn receive(
     local: Option<&VersionSet>,
     incoming: VersionSet,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
 ) -> Result<MergeOutcome, ReceiveError> {
     let vector = local.map(VersionSet::version_vector);
-    let rule = actor_rules::for_merge(minter.uuid, vector, incoming.version_vector());
-    receive_with_rule(rule, local, incoming, minter)
+    let rule = actor_rules::for_merge(allocator.uuid, vector, incoming.version_vector());
+    receive_with_rule(rule, local, incoming, allocator)
 }
 
 /// Merges a received state into this node's state, like [`receive`], but the caller decides whether a
@@ -344,7 +344,7 @@ pub fn receive_with_rule(
     rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
     incoming: VersionSet,
-    minter: &mut Minter,
+    allocator: &mut DotAllocator,
 ) -> Result<MergeOutcome, ReceiveError> {
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
@@ -371,7 +371,7 @@ pub fn receive_with_rule(
     if rule.is_some() {
         // Take the new actor now: add its first dot to the version vector, without a version. This node's
         // next write to the key continues under that actor.
-        version_set.add_actor_to_vector(minter.mint_with_new_actor()?);
+        version_set.add_actor_to_vector(allocator.dot_of_new_actor()?);
         changed = true;
     }
     Ok(MergeOutcome {
