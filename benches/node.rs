@@ -64,7 +64,7 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         written_at_ms: 1,
         sent_ms: None,
         expires_at_ms: None,
-        stamp: None,
+        timestamp: None,
         retry: RetryStatus::No,
         now_ms: 1,
     };

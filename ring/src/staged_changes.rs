@@ -98,8 +98,8 @@ impl Change {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct StampedChange {
-    stamp: (u64, NodeId),
+struct TimestampedChange {
+    timestamp: (u64, NodeId),
     /// The staged change; `None` is a tombstone for a change that was withdrawn.
     change: Option<Change>,
 }
@@ -108,7 +108,7 @@ struct StampedChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedChanges {
     base_epoch: RingEpoch,
-    entries: BTreeMap<String, StampedChange>,
+    entries: BTreeMap<String, TimestampedChange>,
 }
 
 impl StagedChanges {
@@ -155,27 +155,27 @@ impl StagedChanges {
         if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&entry_key) {
             return false;
         }
-        let stamp = (self.latest() + 1, by);
+        let timestamp = (self.latest_timestamp() + 1, by);
         let change = Some(change);
         self.entries
-            .insert(entry_key, StampedChange { stamp, change });
+            .insert(entry_key, TimestampedChange { timestamp, change });
         true
     }
 
     /// Withdraws all changes.
     pub fn clear(&mut self, by: NodeId) {
-        let stamp = (self.latest() + 1, by);
+        let timestamp = (self.latest_timestamp() + 1, by);
         for entry in self.entries.values_mut() {
-            *entry = StampedChange {
-                stamp,
+            *entry = TimestampedChange {
+                timestamp,
                 change: None,
             };
         }
     }
 
-    fn latest(&self) -> u64 {
-        let stamps = self.entries.values().map(|entry| entry.stamp.0);
-        stamps.max().unwrap_or(0)
+    fn latest_timestamp(&self) -> u64 {
+        let timestamps = self.entries.values().map(|entry| entry.timestamp.0);
+        timestamps.max().unwrap_or(0)
     }
 
     /// Merges another node's copy of the staged changes. Returns true if this copy changed.
@@ -189,7 +189,7 @@ impl StagedChanges {
         }
         let mut changed = false;
         for (entry_key, theirs) in &other.entries {
-            let newer = |ours: &StampedChange| ours.stamp < theirs.stamp;
+            let newer = |ours: &TimestampedChange| ours.timestamp < theirs.timestamp;
             if self.entries.get(entry_key).is_none_or(newer) {
                 self.entries.insert(entry_key.clone(), theirs.clone());
                 changed = true;
@@ -212,8 +212,8 @@ impl StagedChanges {
         out.extend(count.to_le_bytes());
         for (entry_key, entry) in &self.entries {
             put_text(&mut out, entry_key);
-            out.extend(entry.stamp.0.to_le_bytes());
-            out.extend(entry.stamp.1.get().to_le_bytes());
+            out.extend(entry.timestamp.0.to_le_bytes());
+            out.extend(entry.timestamp.1.get().to_le_bytes());
             put_change(&mut out, entry.change.as_ref());
         }
         out
@@ -243,10 +243,10 @@ impl StagedChanges {
             let counter = u64::from_le_bytes(take(&mut rest)?);
             let node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
             let change = take_change(&mut rest)?;
-            let stamp = (counter, node);
+            let timestamp = (counter, node);
             staged
                 .entries
-                .insert(entry_key, StampedChange { stamp, change });
+                .insert(entry_key, TimestampedChange { timestamp, change });
         }
         if rest.is_empty() {
             Ok(staged)

@@ -50,7 +50,7 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
     // Move the write's send time a day ahead too, because real clients take their time from the nodes.
     cluster.world.history.ops[first.index()].started += 24 * HOUR_MS.unsigned_abs() * 1_000_000;
     assert_eq!(cluster.send(owners[0], first).ops(), [first]);
-    let ahead = cluster.world.history.op(first).stamps[0];
+    let ahead = cluster.world.history.op(first).timestamps[0];
     cluster.world.set_clocks(0);
     cluster.wait(10_000);
     assert_eq!(cluster.get(owners[1], KEY, 2).ops(), [first]);
@@ -65,13 +65,13 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
             let other = u32::try_from(1 + node).expect("a few");
             let (next, response) = cluster.put(node, other, None);
             assert_eq!(response.ops(), [next]);
-            let stamp = cluster.world.history.op(next).stamps[0];
+            let timestamp = cluster.world.history.op(next).timestamps[0];
             let now_ms = cluster.world.processes[node]
                 .clock
                 .moment(cluster.world.now)
                 .wall_ms;
-            assert!(stamp < ahead);
-            assert!(stamp.ms() < now_ms + 11_000, "{restarted}: {stamp}");
+            assert!(timestamp < ahead);
+            assert!(timestamp.ms() < now_ms + 11_000, "{restarted}: {timestamp}");
         }
         for node in 0..all {
             cluster.world.crash(node, None);

@@ -60,7 +60,7 @@ fn a_request_repeated_elsewhere_takes_effect_once_in_every_short_history() {
 
 #[test]
 fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
-    let reports = exhaustive_search::retries_stamped_anew(8);
+    let reports = exhaustive_search::retries_with_new_timestamps(8);
     let violation = reports.violation().expect("a late request wins");
     assert_eq!(violation.guarantee, "request applied twice");
 }

@@ -27,7 +27,7 @@ use std::{fmt, thread};
 use quorate_core::model::versions::NewActorRule;
 
 pub use explore::{Counterexample, SearchReport};
-pub use parameters::{ModelStep, FaultFamily, StampChoice};
+pub use parameters::{ModelStep, FaultFamily, TimestampChoice};
 
 /// The results of one search, which may cover several families of faults.
 #[derive(Debug)]
@@ -105,9 +105,9 @@ pub fn retries(depth: usize) -> Reports {
 /// Searches histories with retried requests like [`retries`], but only with last-write-wins, and with a
 /// new timestamp for each retry.
 #[must_use]
-pub fn retries_stamped_anew(depth: usize) -> Reports {
+pub fn retries_with_new_timestamps(depth: usize) -> Reports {
     let faults = FaultFamily {
-        stamps: StampChoice::ExecutionTime,
+        timestamps: TimestampChoice::ExecutionTime,
         ..FaultFamily::LWW_RETRIES
     };
     Reports {

@@ -61,7 +61,7 @@ pub mod read_consistency;
 pub mod sets;
 pub mod sites;
 pub mod sizes;
-pub mod stamps;
+pub mod timestamps;
 pub mod strong_availability;
 pub(crate) mod swaps;
 pub(crate) mod fencing_tokens;

@@ -489,7 +489,7 @@ impl World {
                 let owner = self.layout.owners[index_of(key)][0];
                 let latest = self.read_oracle.lww.as_ref();
                 self.record(owner, key)
-                    .and_then(|record| record.version_set.stamp())
+                    .and_then(|record| record.version_set.timestamp())
                     .max(latest.and_then(|latest| latest.forgotten(key)))
             };
             last_write_wins::check_final_state(&self.history, stored, self.now)?;

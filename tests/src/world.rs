@@ -75,7 +75,7 @@ use crate::{
         },
         ring::RingHistory,
         read_consistency::ReadOracle,
-        stamps::Stamps,
+        timestamps::TimestampOracle,
     },
     process::{Input, PlannedCrash, Process, OpenRequest},
     run::maintenance::DrainOperator,
@@ -113,7 +113,7 @@ pub struct World {
     /// The oracle that tracks which writes each quorum read has to see.
     pub read_oracle: ReadOracle,
     /// The oracle for the timestamps of last-write-wins buckets.
-    pub stamps: Stamps,
+    pub timestamps: TimestampOracle,
     /// The oracle that checks that dots are unique and that vector clocks do not shrink.
     pub causality: CausalityOracle,
     /// Chooses the faults.
@@ -254,7 +254,7 @@ impl World {
             batches: Batches::new(options.seed),
             history: History::new(keys),
             read_oracle: ReadOracle::new(keys, options.replicas, options.lww),
-            stamps: Stamps::new(keys),
+            timestamps: TimestampOracle::new(keys),
             causality: CausalityOracle::default(),
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),

@@ -88,7 +88,7 @@ impl Node {
             .record_staged_joins(&mut shared.out, components.staging.staged());
         shared.cluster.connect_to_members(&mut shared.out);
         components.directory.update_acceptance(&mut shared.cx());
-        shared.cx().renew_stamp_lease();
+        shared.cx().renew_timestamp_lease();
         components.drain_queues(&mut shared);
         Ok(Self { shared, components })
     }

@@ -322,7 +322,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTes
         value: Some(vec![7; 100_000].into()),
         written_at_ms: 1,
         expires_at_ms: None,
-        stamp: None,
+        timestamp: None,
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: 1,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_OPS_MAX, Stamp};
+use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_OPS_MAX, HlcTimestamp};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -145,7 +145,7 @@ pub struct Op {
     /// If the value has a ttl: the earliest and the latest time at which it may expire.
     pub expires: Option<(u64, u64)>,
     /// In a last-write-wins bucket: the timestamps of this write's versions.
-    pub stamps: Vec<Stamp>,
+    pub timestamps: Vec<HlcTimestamp>,
     /// True once an acknowledged write is known to have replaced this one.
     pub superseded: bool,
     /// The time and the `w` of the first acknowledged write that replaced this one.

@@ -797,7 +797,7 @@ impl Op {
             reuse: IdReuse::No,
             dots: Vec::new(),
             expires: None,
-            stamps: Vec::new(),
+            timestamps: Vec::new(),
             superseded: false,
             replaced: None,
             last_traversal: 0,

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Context, ApplyOutcome, DotAllocator, OpId, MergeOutcome, RetryStatus, NewActorRule, Stamp, VersionSet, VersionVector,
+    Context, ApplyOutcome, DotAllocator, OpId, MergeOutcome, RetryStatus, NewActorRule, HlcTimestamp, VersionSet, VersionVector,
     VersionWrite, coordinate, coordinate_with_rule, receive, receive_with_rule, actor_rules,
 };
 use quorate_ring::NodeUuid;
 
 use super::{
     version_set_pool::{PoolId, Pool, WriteSet},
-    parameters::{ModelStep, FaultFamily, SearchParams, StampChoice},
+    parameters::{ModelStep, FaultFamily, SearchParams, TimestampChoice},
 };
 
 /// The number of nodes in the model: three primary replicas, followed by one fallback node.
@@ -243,12 +243,12 @@ impl ModelState {
     ) {
         let node = self.nodes[at];
         // The model has no clock: the number of writes so far serves as the last-write-wins timestamp.
-        let stamp_ms = match setting.faults.stamps {
-            StampChoice::None => 0,
-            StampChoice::RequestTime => to_u8(1 + write),
-            StampChoice::ExecutionTime => self.writes,
+        let timestamp_ms = match setting.faults.timestamps {
+            TimestampChoice::None => 0,
+            TimestampChoice::RequestTime => to_u8(1 + write),
+            TimestampChoice::ExecutionTime => self.writes,
         };
-        let fixed = setting.faults.stamps != StampChoice::ExecutionTime;
+        let fixed = setting.faults.timestamps != TimestampChoice::ExecutionTime;
         let repeated = again && fixed;
         let ids = [node.latest, self.context[write]];
         let past = self.causal_past[write];
@@ -258,14 +258,14 @@ impl ModelState {
             node.boot_epoch,
             node.next_epoch,
             to_u8(write),
-            stamp_ms,
+            timestamp_ms,
             repeated.into(),
             past,
         ];
         let made = pool.memoize(ids, call, |pool| {
             let [local, context] = ids.map(|id| pool.version_set(id));
             let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
-            request.stamp = (stamp_ms != 0).then(|| Stamp::at_ms(stamp_ms.into()));
+            request.timestamp = (timestamp_ms != 0).then(|| HlcTimestamp::at_ms(timestamp_ms.into()));
             request.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
             let outcome = if setting.rules_off.is_empty() {
                 coordinate(local, &mut dot_allocator(at, node), request)
@@ -374,7 +374,7 @@ impl ModelState {
         if setting.faults.retries && (union.has_duplicate || live & replaced != 0) {
             return Some(ViolationKind::AppliedTwice);
         }
-        if setting.faults.stamps != StampChoice::None {
+        if setting.faults.timestamps != TimestampChoice::None {
             // With last-write-wins, a concurrent write that is discarded does not count as lost.
             return None;
         }
@@ -412,7 +412,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
         value: Some(Bytes::from_static(b"v")),
         written_at_ms: 0,
         expires_at_ms: None,
-        stamp: None,
+        timestamp: None,
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: 0,

@@ -420,7 +420,7 @@ impl GcSearch {
                 value: value.then(|| bytes::Bytes::from_static(b"value")),
                 written_at_ms: 0,
                 expires_at_ms: None,
-                stamp: None,
+                timestamp: None,
                 retry: RetryStatus::No,
                 sent_ms: None,
                 now_ms: 0,

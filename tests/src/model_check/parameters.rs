@@ -6,7 +6,7 @@ use quorate_core::model::versions::NewActorRule;
 
 /// Which last-write-wins timestamp a version gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StampChoice {
+pub enum TimestampChoice {
     /// No timestamps: concurrent writes become siblings.
     None,
     /// The time when the request was first sent, which is the same at every coordinator.
@@ -31,7 +31,7 @@ pub struct FaultFamily {
     /// Whether requests are retried at any node.
     pub retries: bool,
     /// Which last-write-wins timestamp a version gets.
-    pub stamps: StampChoice,
+    pub timestamps: TimestampChoice,
     /// The most writes in one history.
     pub writes: u8,
     /// How many steps less deep than requested these faults are searched, so that they do not take most of
@@ -46,7 +46,7 @@ impl FaultFamily {
         losses: 0,
         power_cuts: 0,
         retries: false,
-        stamps: StampChoice::None,
+        timestamps: TimestampChoice::None,
         writes: 4,
         depth_reduction: 1,
     };
@@ -92,7 +92,7 @@ impl FaultFamily {
     /// Retried requests with last-write-wins.
     pub const LWW_RETRIES: Self = Self {
         name: "requests repeated elsewhere, last write wins",
-        stamps: StampChoice::RequestTime,
+        timestamps: TimestampChoice::RequestTime,
         ..Self::RETRIES
     };
     /// The combinations of faults that test the rules which keep dots unique.

@@ -7,7 +7,7 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::{NodeId, Ring};
 use quorate_wire::{GetReply, WriteReply};
 
-use super::{Violation, CheckResult, stamps};
+use super::{Violation, CheckResult, timestamps};
 use crate::{
     clients::history::{Op, IdReuse},
     process::Input,
@@ -127,10 +127,10 @@ impl World {
         let Some(version) = super::phantom_values::created_value(reply).filter(|_| is_checked) else {
             return Ok(());
         };
-        let date_ms = op.id.and_then(|id| stamps::date_ms(id.id));
+        let date_ms = op.id.and_then(|id| timestamps::date_ms(id.id));
         let latest_ms = date_ms
             .map_or_else(|| self.correct_ms(self.now) + SKEW_MAX_MS, |ms| ms + 1)
-            + stamps::DELAY_THRESHOLD_MS;
+            + timestamps::DELAY_THRESHOLD_MS;
         let expected =
             self.correct_ms(op.started) - BEHIND_MAX_MS + op.ttl_ms..=latest_ms + op.ttl_ms;
         if version

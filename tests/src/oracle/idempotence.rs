@@ -56,7 +56,7 @@ pub fn check_reused_id(history: &History, index: OpIndex, is_disturbed: bool, at
     let op = history.op(index);
     let since = history.op_id_counts[index_of(op.key)] - op.ids_before;
     let was_seen =
-        op.replaced.is_some() || history.was_seen(index) || op.may_vanish() || !op.stamps.is_empty();
+        op.replaced.is_some() || history.was_seen(index) || op.may_vanish() || !op.timestamps.is_empty();
     if excuse_if(
         was_seen,
         GUARANTEE,

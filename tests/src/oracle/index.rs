@@ -230,9 +230,9 @@ impl World {
     ) -> impl Iterator<Item = OpIndex> {
         let history = &self.history;
         let stands = move |op: OpIndex| {
-            let least = history.op(op).stamps.iter().min();
+            let least = history.op(op).timestamps.iter().min();
             let outranks = |other: &OpIndex| {
-                *other != op && least.is_some() && least <= history.op(*other).stamps.iter().max()
+                *other != op && least.is_some() && least <= history.op(*other).timestamps.iter().max()
             };
             // A client that sends another value under the same id may have replaced the first.
             !history.op(op).may_vanish()

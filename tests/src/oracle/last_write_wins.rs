@@ -6,7 +6,7 @@
 //!
 //! Nodes report stamps when they mint. A write that was minted twice counts by its smaller stamp.
 
-use quorate_core::model::versions::Stamp;
+use quorate_core::model::versions::HlcTimestamp;
 
 use super::{
     Violation, CheckResult, SiblingList,
@@ -21,9 +21,9 @@ const GUARANTEE: &str = "last write wins (P1, P3)";
 /// For each key, the lowest last-write-wins timestamps that reads may still show.
 #[derive(Debug)]
 pub struct LwwOracle {
-    frontiers: Vec<Vec<(Stamp, VisibleWrite)>>,
+    frontiers: Vec<Vec<(HlcTimestamp, VisibleWrite)>>,
     /// Per key: the greatest timestamp of a garbage-collected delete.
-    collected: Vec<Option<Stamp>>,
+    collected: Vec<Option<HlcTimestamp>>,
 }
 
 impl LwwOracle {
@@ -37,21 +37,21 @@ impl LwwOracle {
     }
 
     /// Records that a delete was garbage-collected, and with it everything that it had replaced.
-    pub fn collected(&mut self, key: u32, stamp: Stamp) {
+    pub fn collected(&mut self, key: u32, timestamp: HlcTimestamp) {
         let collected = &mut self.collected[index_of(key)];
-        *collected = Some(stamp).max(*collected);
+        *collected = Some(timestamp).max(*collected);
     }
 
     /// Returns the greatest timestamp of a garbage-collected delete of a key.
     #[must_use]
-    pub fn forgotten(&self, key: u32) -> Option<Stamp> {
+    pub fn forgotten(&self, key: u32) -> Option<HlcTimestamp> {
         self.collected[index_of(key)]
     }
 
     /// Returns the writes to a key that were acknowledged or returned by a quorum read, with their
     /// timestamps. A read that starts now must return nothing older.
     #[must_use]
-    pub fn frontier(&self, key: u32) -> Vec<(Stamp, VisibleWrite)> {
+    pub fn frontier(&self, key: u32) -> Vec<(HlcTimestamp, VisibleWrite)> {
         self.frontiers[index_of(key)].clone()
     }
 
@@ -59,14 +59,14 @@ impl LwwOracle {
     /// returned it.
     pub fn record_visible(&mut self, history: &History, new: VisibleWrite) {
         let op = history.op(new.op);
-        let Some(stamp) = op.stamps.iter().min().copied() else {
+        let Some(timestamp) = op.timestamps.iter().min().copied() else {
             return;
         };
         let frontier = &mut self.frontiers[index_of(op.key)];
         frontier.retain(|(old, known)| {
-            stamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
+            timestamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
         });
-        frontier.push((stamp, new));
+        frontier.push((timestamp, new));
     }
 
     /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
@@ -114,15 +114,15 @@ impl LwwOracle {
                 return Err(Violation::new(GUARANTEE, listing.at, detail));
             }
         }
-        let stamps = shown.iter().flat_map(|&index| &history.op(index).stamps);
+        let timestamps = shown.iter().flat_map(|&index| &history.op(index).timestamps);
         let forgotten = session.lww.as_ref();
         let forgotten = forgotten.and_then(|latest| latest.forgotten(read.key));
-        let reached = stamps.max().copied().max(forgotten);
-        for (stamp, known) in &read.lww_frontier {
-            if reached < Some(*stamp) && session.must_see(read.key, read.r, known) {
+        let reached = timestamps.max().copied().max(forgotten);
+        for (timestamp, known) in &read.lww_frontier {
+            if reached < Some(*timestamp) && session.must_see(read.key, read.r, known) {
                 let detail = format!(
                     "a read of key {} with r = {} started at {} shows {shown:?} with stamp \
-                     {reached:?}, below that of {known:?}, {stamp}",
+                     {reached:?}, below that of {known:?}, {timestamp}",
                     read.key, read.r, read.started
                 );
                 return Err(Violation::new(GUARANTEE, listing.at, detail));
@@ -134,18 +134,18 @@ impl LwwOracle {
 
 /// Checks at the end that each key holds a timestamp at least as great as those of all writes
 /// acknowledged for it. `stored` returns the timestamp that a key holds.
-pub fn check_final_state(history: &History, stored: impl Fn(u32) -> Option<Stamp>, at: u64) -> CheckResult {
+pub fn check_final_state(history: &History, stored: impl Fn(u32) -> Option<HlcTimestamp>, at: u64) -> CheckResult {
     for (number, op) in (0_u32..).zip(&history.ops) {
         let stored = stored(op.key);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })
-            && stored < op.stamps.iter().min().copied()
+            && stored < op.timestamps.iter().min().copied()
             && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
         {
             let detail = format!(
                 "{:?} of key {} was acknowledged with stamps {:?}, and {stored:?} is left",
                 OpIndex(number),
                 op.key,
-                op.stamps
+                op.timestamps
             );
             return Err(Violation::new(GUARANTEE, at, detail));
         }

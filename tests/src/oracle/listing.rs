@@ -34,10 +34,10 @@ pub fn compare(
 /// would have to return a value, unless a delete or an expiring value may have replaced that value.
 pub fn check_omitted_key(history: &History, session: &ReadOracle, read: &PendingRead, at: u64) -> CheckResult {
     let may_be_gone = |value: OpIndex| {
-        let least = history.op(value).stamps.iter().min();
+        let least = history.op(value).timestamps.iter().min();
         history.dots[index_of(read.key)].values().any(|&index| {
             let other = history.op(index);
-            let outranks = least.is_some() && least <= other.stamps.iter().max();
+            let outranks = least.is_some() && least <= other.timestamps.iter().max();
             other.may_vanish() && (value <= index || outranks)
         })
     };

@@ -98,12 +98,12 @@ impl World {
                 key,
                 dot,
                 op,
-                stamp,
+                timestamp,
                 ..
             } => {
-                if let (Some(stamp), Some(index)) = (stamp, self.history.find_by_id(op.id)) {
-                    self.record_check(self.check_stamp_order(node, index, *stamp));
-                    self.check_stamp(index, *stamp);
+                if let (Some(timestamp), Some(index)) = (timestamp, self.history.find_by_id(op.id)) {
+                    self.record_check(self.check_timestamp_order(node, index, *timestamp));
+                    self.check_timestamp(index, *timestamp);
                 }
                 self.check_allocated_dot(node, &key.key, *dot, *op);
                 false
@@ -154,7 +154,7 @@ impl World {
             NodeEvent::RingChanged { .. }
             | NodeEvent::Quarantined { .. }
             | NodeEvent::ClocksCorrected { .. }
-            | NodeEvent::StampAhead { .. }
+            | NodeEvent::TimestampAhead { .. }
             | NodeEvent::Paxos { .. }
             | NodeEvent::GcBlocked { .. }
             | NodeEvent::DroppedBucketsPurged { .. }
@@ -382,7 +382,7 @@ impl World {
             (Call::Write(index), Response::Written(reply)) => {
                 let listing = self.sibling_list(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
-                super::stamps::check_beats_context(&self.history, *index, &listing)?;
+                super::timestamps::check_beats_context(&self.history, *index, &listing)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
                 conditional_writes::check_ack(self.history.op(*index), reply, self.now)?;
@@ -530,7 +530,7 @@ impl World {
             op.acked_first_try = op.attempts == 1 && owner && !op.sloppy;
             op.acked_with_hints = reply.primaries < w;
             op.outcome = OpStatus::Acknowledged { at: self.now };
-            self.stamps.record_ack(&self.history, index);
+            self.timestamps.record_ack(&self.history, index);
         }
         let mut missing = Vec::new();
         let mut holders = 0_usize;

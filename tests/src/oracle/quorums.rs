@@ -461,8 +461,8 @@ impl World {
         } = *written;
         // If PW is as large as the total, W may be smaller.
         let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
-        let needs_stamp = quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;
-        if !quorum.has_condition && !needs_stamp {
+        let needs_timestamp = quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;
+        if !quorum.has_condition && !needs_timestamp {
             return Ok(());
         }
         let majority = ReplicaGroup {

@@ -8,7 +8,7 @@
 //! For every key, the oracle keeps its *front*: the established writes that no acknowledged write
 //! is known to have replaced. Each read carries a copy of the front from the moment when it starts.
 
-use quorate_core::model::versions::{SEEN_OPS_MAX, Stamp};
+use quorate_core::model::versions::{SEEN_OPS_MAX, HlcTimestamp};
 
 use super::{Violation, CheckResult, SiblingList, excuse_if, idempotence::OP_ID_FORGOTTEN, last_write_wins::LwwOracle};
 use crate::clients::history::{History, OpIndex, index_of};
@@ -65,7 +65,7 @@ pub struct PendingRead {
     pub frontier: Vec<VisibleWrite>,
     /// In a last-write-wins bucket: the writes that were acknowledged or read by a quorum before this read,
     /// with their timestamps. The read must return nothing older.
-    pub lww_frontier: Vec<(Stamp, VisibleWrite)>,
+    pub lww_frontier: Vec<(HlcTimestamp, VisibleWrite)>,
 }
 
 impl ReadOracle {
@@ -223,7 +223,7 @@ impl ReadOracle {
 
     /// Records that a delete was garbage-collected, so the writes that its author had seen are replaced
     /// for good.
-    pub fn collected(&mut self, history: &mut History, index: OpIndex, stamp: Option<Stamp>) {
+    pub fn collected(&mut self, history: &mut History, index: OpIndex, timestamp: Option<HlcTimestamp>) {
         let key = history.op(index).key;
         history.ops[index.index()].superseded = true;
         let frontier = &mut self.frontiers[index_of(key)];
@@ -234,8 +234,8 @@ impl ReadOracle {
             frontier.retain(|known| known.op != parent);
             first
         });
-        if let (Some(latest), Some(stamp)) = (&mut self.lww, stamp) {
-            latest.collected(key, stamp);
+        if let (Some(latest), Some(timestamp)) = (&mut self.lww, timestamp) {
+            latest.collected(key, timestamp);
         }
     }
 

@@ -184,7 +184,7 @@ pub struct Catalogue {
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// Summaries of `entries`, so that timers need not visit all buckets.
     placements: BTreeSet<Placement>,
-    needs_stamps: bool,
+    needs_timestamps: bool,
     /// While a ring change has switched its reads but not ended: the buckets as they are in the old ring.
     in_old_ring: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
@@ -325,7 +325,7 @@ impl Catalogue {
             history: VersionHistory::default(),
             by_id: BTreeMap::new(),
             placements: BTreeSet::new(),
-            needs_stamps: false,
+            needs_timestamps: false,
             in_old_ring: BTreeMap::new(),
         };
         catalogue.rebuild_lookups();
@@ -339,7 +339,7 @@ impl Catalogue {
             self.by_id.extend(entry.hidden_contents());
         }
         self.placements = self.by_id.values().map(|info| info.placement()).collect();
-        self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes);
+        self.needs_timestamps = self.by_id.values().any(|info| mode::of(info).uses_timestamps);
     }
 
     /// Returns the bucket of that name, or the contents that `NAME@ID` names.
@@ -430,8 +430,8 @@ impl Catalogue {
 
     /// True if the writes of some bucket get timestamps from the hybrid clock.
     #[must_use]
-    pub const fn needs_stamps(&self) -> bool {
-        self.needs_stamps
+    pub const fn needs_timestamps(&self) -> bool {
+        self.needs_timestamps
     }
 
     /// Returns the distinct placements (replication factors) of all buckets, in ascending order.

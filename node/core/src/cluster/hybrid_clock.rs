@@ -28,7 +28,7 @@ use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
     effect::api::Moment,
-    model::versions::Stamp,
+    model::versions::HlcTimestamp,
     storage::{Table, IoId, Unreadable, Write, metadata},
 };
 
@@ -45,7 +45,7 @@ const SKEW_MAX_MS: u64 = 10_000;
 const DELAY_MAX_MS: i64 = 500;
 /// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
 /// clock. The limit allows for skew between correct clocks, and for `BOUND_AHEAD_MS`.
-const STAMP_AHEAD_MAX_MS: u64 = 20_000;
+const TIMESTAMP_AHEAD_MAX_MS: u64 = 20_000;
 /// The stored upper bound on this node's timestamps is set this many milliseconds ahead of the
 /// cluster's time.
 const BOUND_AHEAD_MS: u64 = 5_000;
@@ -54,7 +54,7 @@ const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 /// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
 /// set only this many milliseconds above them. A restart continues from that bound, so a larger
 /// margin would push timestamps further ahead each time.
-const BOUND_AHEAD_OF_STAMPS_MS: u64 = 200;
+const BOUND_AHEAD_OF_TIMESTAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
 enum TimestampBound {
@@ -85,7 +85,7 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
 }
 
 /// Explains to people why this node cannot issue a timestamp. None unless `limit` is an error of
-/// [`HybridClock::next_stamp`].
+/// [`HybridClock::next_timestamp`].
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the other limits are not about time"
@@ -123,7 +123,7 @@ pub(crate) struct HybridClock {
     unreported: usize,
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed_offset: Option<i64>,
-    last_timestamp: Stamp,
+    last_timestamp: HlcTimestamp,
     bound: TimestampBound,
 }
 
@@ -183,7 +183,7 @@ impl HybridClock {
             site_offsets: Vec::new(),
             unreported: 0,
             confirmed_offset: None,
-            last_timestamp: Stamp::at_ms(0),
+            last_timestamp: HlcTimestamp::at_ms(0),
             bound: TimestampBound::Unread(None),
         }
     }
@@ -300,18 +300,18 @@ impl HybridClock {
     }
 
     /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
-    fn is_too_far_ahead(&self, stamp: Stamp, now: Moment) -> bool {
+    fn is_too_far_ahead(&self, timestamp: HlcTimestamp, now: Moment) -> bool {
         self.estimated_time_ms(now)
-            .saturating_add(STAMP_AHEAD_MAX_MS)
-            < stamp.ms()
+            .saturating_add(TIMESTAMP_AHEAD_MAX_MS)
+            < timestamp.ms()
     }
 
     /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
     /// if the timestamp is too far ahead of the time.
-    pub(crate) fn observe(&mut self, stamp: Stamp, now: Moment) -> bool {
-        let follows = !self.is_too_far_ahead(stamp, now);
+    pub(crate) fn observe(&mut self, timestamp: HlcTimestamp, now: Moment) -> bool {
+        let follows = !self.is_too_far_ahead(timestamp, now);
         if follows {
-            self.last_timestamp = self.last_timestamp.max(stamp);
+            self.last_timestamp = self.last_timestamp.max(timestamp);
         }
         follows
     }
@@ -325,34 +325,34 @@ impl HybridClock {
             TimestampBound::Known { ms, .. } => ms,
         };
         let latest_ms = self.last_timestamp.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
-        if !self.is_too_far_ahead(Stamp::at_ms(latest_ms), now) || !self.is_agreed(now) {
+        if !self.is_too_far_ahead(HlcTimestamp::at_ms(latest_ms), now) || !self.is_agreed(now) {
             return None;
         }
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
-        self.last_timestamp = Stamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
+        self.last_timestamp = HlcTimestamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let TimestampBound::Known { ms, .. } = &mut self.bound {
-            let least = self.last_timestamp.ms().saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
+            let least = self.last_timestamp.ms().saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
             *ms = least.min(*ms);
         }
         Some(latest_ms - time_ms)
     }
 
     /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
-    pub(crate) fn next_stamp(&mut self, now: Moment) -> Result<Stamp, Limit> {
+    pub(crate) fn next_timestamp(&mut self, now: Moment) -> Result<HlcTimestamp, Limit> {
         let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
-        let stamp = Stamp::at_ms(time_ms).max(self.last_timestamp.next());
-        if self.is_too_far_ahead(stamp, now) {
+        let timestamp = HlcTimestamp::at_ms(time_ms).max(self.last_timestamp.next());
+        if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
         }
         let TimestampBound::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
-        if ms <= stamp.ms() {
+        if ms <= timestamp.ms() {
             return Err(Limit::StampLease);
         }
-        self.last_timestamp = stamp;
-        Ok(stamp)
+        self.last_timestamp = timestamp;
+        Ok(timestamp)
     }
 
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
@@ -387,33 +387,33 @@ impl HybridClock {
         }
         let ms = match value {
             Ok(None) => 0,
-            Ok(Some(bytes)) => decode_stamp_bound(bytes)
+            Ok(Some(bytes)) => decode_timestamp_bound(bytes)
                 .unwrap_or_else(|| self.estimated_time_ms(now) + BOUND_AHEAD_MS),
             Err(_) => self.estimated_time_ms(now) + BOUND_AHEAD_MS,
         };
-        self.last_timestamp = self.last_timestamp.max(Stamp::at_ms(ms));
+        self.last_timestamp = self.last_timestamp.max(HlcTimestamp::at_ms(ms));
         self.bound = TimestampBound::Known { ms, writing: None };
         true
     }
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
-    pub(crate) fn extend_stamp_bound(&mut self, now: Moment, io_id: IoId) -> Option<Write> {
+    pub(crate) fn extend_timestamp_bound(&mut self, now: Moment, io_id: IoId) -> Option<Write> {
         let time = self.estimated_time_ms(now);
         let issued_ms = self.last_timestamp.ms();
         let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return None;
         };
-        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_STAMPS_MS / 2);
+        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS / 2);
         if writing.is_some() || time.saturating_add(BOUND_RENEWAL_MARGIN_MS).max(least) < *ms {
             return None;
         }
-        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_STAMPS_MS);
+        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
         let ms = time.saturating_add(BOUND_AHEAD_MS).max(least);
         *writing = Some(BoundWrite { io_id, ms });
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_BOUND_KEY),
-            value: encode_stamp_bound(ms),
+            value: encode_timestamp_bound(ms),
         })
     }
 
@@ -434,13 +434,13 @@ impl HybridClock {
 }
 
 /// Encodes the bound on timestamps for the store: magic and version, milliseconds, checksum.
-fn encode_stamp_bound(ms: u64) -> Bytes {
+fn encode_timestamp_bound(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
     metadata::with_checksum(out)
 }
 
-fn decode_stamp_bound(bytes: &[u8]) -> Option<u64> {
+fn decode_timestamp_bound(bytes: &[u8]) -> Option<u64> {
     let ms = metadata::verify_checksum(bytes)?.strip_prefix(b"QSB\x01")?;
     ms.try_into().ok().map(u64::from_le_bytes)
 }
@@ -489,9 +489,9 @@ mod tests {
         clock.record_peer_clock(peer(3), START_MS, now);
         clock.begin_bound_read(IoId(1));
         assert!(clock.on_bound_read(IoId(1), &Ok(None), now));
-        assert!(clock.extend_stamp_bound(now, IoId(2)).is_some());
+        assert!(clock.extend_timestamp_bound(now, IoId(2)).is_some());
         assert!(
-            clock.extend_stamp_bound(now, IoId(3)).is_none(),
+            clock.extend_timestamp_bound(now, IoId(3)).is_none(),
             "one at a time"
         );
         assert!(clock.on_bound_written(IoId(2), true));
@@ -502,10 +502,10 @@ mod tests {
     fn a_clock_that_is_hours_off_is_outvoted() {
         let mut clock = clock();
         for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
-            let stamp = clock.next_stamp(at(100, wall)).unwrap();
-            assert_eq!(stamp.ms(), START_MS + 100);
+            let timestamp = clock.next_timestamp(at(100, wall)).unwrap();
+            assert_eq!(timestamp.ms(), START_MS + 100);
         }
-        let ahead = Stamp::at_ms(START_MS + HOUR_MS);
+        let ahead = HlcTimestamp::at_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(ahead, at(100, START_MS + HOUR_MS)));
     }
 
@@ -554,11 +554,11 @@ mod tests {
         clock.confirmed_offset = None;
         clock.set_ring_members((2..=6).map(peer).collect());
         assert_eq!(
-            clock.next_stamp(at(1, START_MS)),
+            clock.next_timestamp(at(1, START_MS)),
             Err(Limit::ClocksCompared)
         );
         clock.set_ring_members((2..=5).map(peer).collect());
-        assert!(clock.next_stamp(at(1, START_MS)).is_ok());
+        assert!(clock.next_timestamp(at(1, START_MS)).is_ok());
     }
 
     #[test]
@@ -614,22 +614,22 @@ mod tests {
     #[test]
     fn stamps_rise_though_clocks_go_back() {
         let mut clock = clock();
-        let mut before = clock.next_stamp(at(500, START_MS + 500)).unwrap();
+        let mut before = clock.next_timestamp(at(500, START_MS + 500)).unwrap();
         for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
             let now = at(500, wall);
             clock.record_peer_clock(peer(2), wall, now);
-            let stamp = clock.next_stamp(now).unwrap();
-            assert!(before < stamp);
-            before = stamp;
+            let timestamp = clock.next_timestamp(now).unwrap();
+            assert!(before < timestamp);
+            before = timestamp;
         }
     }
 
     #[test]
     fn a_process_goes_on_above_the_stamps_of_the_one_before() {
         let mut first = clock();
-        let stamp = first.next_stamp(at(900, START_MS + 900)).unwrap();
+        let timestamp = first.next_timestamp(at(900, START_MS + 900)).unwrap();
         let write = first
-            .extend_stamp_bound(at(3_000, START_MS + 3_000), IoId(4))
+            .extend_timestamp_bound(at(3_000, START_MS + 3_000), IoId(4))
             .unwrap();
         let Write::Put { value, .. } = write else {
             unreachable!("a bound is put")
@@ -637,26 +637,26 @@ mod tests {
         let mut second = HybridClock::new();
         let now = at(0, START_MS - 19_000);
         assert_eq!(
-            second.next_stamp(now),
+            second.next_timestamp(now),
             Err(Limit::StampLease),
             "nothing is known yet"
         );
         second.begin_bound_read(IoId(1));
         second.on_bound_read(IoId(1), &Ok(Some(value)), now);
         assert_eq!(
-            second.next_stamp(now),
+            second.next_timestamp(now),
             Err(Limit::ClockSkew),
             "the clock is too far behind"
         );
         let now = at(0, START_MS);
         assert_eq!(
-            second.next_stamp(now),
+            second.next_timestamp(now),
             Err(Limit::StampLease),
             "all of them may be used"
         );
-        second.extend_stamp_bound(now, IoId(2)).unwrap();
+        second.extend_timestamp_bound(now, IoId(2)).unwrap();
         assert!(second.on_bound_written(IoId(2), true));
-        assert!(stamp < second.next_stamp(now).unwrap());
+        assert!(timestamp < second.next_timestamp(now).unwrap());
     }
 
     /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
@@ -666,16 +666,16 @@ mod tests {
         for id in [2, 3] {
             clock.record_peer_clock(peer(id), now.wall_ms, now);
         }
-        let write = clock.extend_stamp_bound(now, IoId(7)).unwrap();
+        let write = clock.extend_timestamp_bound(now, IoId(7)).unwrap();
         assert!(clock.on_bound_written(IoId(7), true));
-        assert!(START_MS + HOUR_MS <= clock.next_stamp(now).unwrap().ms());
+        assert!(START_MS + HOUR_MS <= clock.next_timestamp(now).unwrap().ms());
         write
     }
 
     #[test]
     fn stamps_come_back_when_most_clocks_were_ahead_and_are_right_again() {
         let mut clock = clock();
-        let before = clock.next_stamp(at(900, START_MS + 900)).unwrap();
+        let before = clock.next_timestamp(at(900, START_MS + 900)).unwrap();
         jump_clocks_ahead(&mut clock);
         let now = at(5_000, START_MS + 5_000);
         assert_eq!(
@@ -684,14 +684,14 @@ mod tests {
             "the others were not heard yet"
         );
         clock.record_peer_clock(peer(2), now.wall_ms, now);
-        assert_eq!(clock.next_stamp(now), Err(Limit::ClockSkew));
+        assert_eq!(clock.next_timestamp(now), Err(Limit::ClockSkew));
         assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
         assert_eq!(clock.rewind_if_ahead(now), None, "once");
-        let stamp = clock.next_stamp(now).unwrap();
-        assert!(before < stamp && stamp.ms() <= now.wall_ms + SKEW_MAX_MS);
-        let of_then = Stamp::at_ms(START_MS + HOUR_MS);
+        let timestamp = clock.next_timestamp(now).unwrap();
+        assert!(before < timestamp && timestamp.ms() <= now.wall_ms + SKEW_MAX_MS);
+        let of_then = HlcTimestamp::at_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(of_then, now));
-        assert!(clock.next_stamp(now).unwrap() < of_then);
+        assert!(clock.next_timestamp(now).unwrap() < of_then);
     }
 
     #[test]
@@ -707,7 +707,7 @@ mod tests {
         assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
         second.record_peer_clock(peer(3), now.wall_ms, now);
         assert!(second.rewind_if_ahead(now).is_some());
-        assert!(second.next_stamp(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
+        assert!(second.next_timestamp(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
     }
 
     #[test]
@@ -718,12 +718,12 @@ mod tests {
             let mut clock = HybridClock::new();
             clock.begin_bound_read(IoId(1));
             assert!(clock.on_bound_read(IoId(1), &Ok(stored), now));
-            let Some(Write::Put { value, .. }) = clock.extend_stamp_bound(now, IoId(2)) else {
+            let Some(Write::Put { value, .. }) = clock.extend_timestamp_bound(now, IoId(2)) else {
                 unreachable!("all stamps up to the bound may have been taken")
             };
             assert!(clock.on_bound_written(IoId(2), true));
-            let stamp = clock.next_stamp(now).unwrap();
-            assert!(stamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
+            let timestamp = clock.next_timestamp(now).unwrap();
+            assert!(timestamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
             stored = Some(value);
         }
     }
@@ -732,26 +732,26 @@ mod tests {
     fn no_stamp_is_taken_beyond_what_is_durable() {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
-        assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
-        clock.extend_stamp_bound(late, IoId(5)).unwrap();
+        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
+        clock.extend_timestamp_bound(late, IoId(5)).unwrap();
         assert!(
             clock.on_bound_written(IoId(5), false),
             "refused by the disk"
         );
-        assert_eq!(clock.next_stamp(late), Err(Limit::StampLease));
-        clock.extend_stamp_bound(late, IoId(6)).unwrap();
+        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
+        clock.extend_timestamp_bound(late, IoId(6)).unwrap();
         assert!(clock.on_bound_written(IoId(6), true));
-        assert!(clock.next_stamp(late).is_ok());
+        assert!(clock.next_timestamp(late).is_ok());
     }
 
     #[test]
     fn damage_to_the_stored_bound_is_noticed() {
-        let good = encode_stamp_bound(START_MS);
-        assert_eq!(decode_stamp_bound(&good), Some(START_MS));
+        let good = encode_timestamp_bound(START_MS);
+        assert_eq!(decode_timestamp_bound(&good), Some(START_MS));
         for bit in 0..good.len() * 8 {
             let mut bad = good.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode_stamp_bound(&bad), None);
+            assert_eq!(decode_timestamp_bound(&bad), None);
         }
     }
 }

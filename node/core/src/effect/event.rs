@@ -7,7 +7,7 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     model::{
         gc_epoch::GcEpoch,
-        versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::WindowEnd},
+        versions::{Dot, OpId, NewActorRule, HlcTimestamp, VersionSet, counter::WindowEnd},
     },
     storage::RecordKey,
 };
@@ -24,7 +24,7 @@ pub enum Event {
         /// The id of the write operation that created the version.
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
-        stamp: Option<Stamp>,
+        timestamp: Option<HlcTimestamp>,
         /// The end of the dot's shard, in buckets of counters.
         window_end: Option<WindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
@@ -78,11 +78,11 @@ pub enum Event {
         ahead_ms: u64,
     },
     /// This node merged a record whose last-write-wins timestamp is in the future.
-    StampAhead {
+    TimestampAhead {
         /// The record's key.
         key: RecordKey,
         /// The record's last-write-wins timestamp.
-        stamp: Stamp,
+        timestamp: HlcTimestamp,
     },
     /// This node's Paxos for a strongly consistent key has taken a step.
     Paxos {

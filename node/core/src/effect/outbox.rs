@@ -73,7 +73,7 @@ pub(crate) enum Continuation {
     /// Confirm to the peer that its request has deleted this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
-    Stamps,
+    TimestampLease,
     /// Go on with the maintenance of a derived table.
     DerivedTable,
     Nothing,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TransferShare {
     /// When it was set, in unix milliseconds; always above the value that it has replaced.
-    pub stamp: u64,
+    #[serde(rename = "stamp")]
+    pub timestamp: u64,
     /// The least share of a node's time, 1 to 100.
     pub percent: u8,
 }
@@ -17,7 +18,7 @@ pub struct TransferShare {
 impl Default for TransferShare {
     fn default() -> Self {
         Self {
-            stamp: 0,
+            timestamp: 0,
             percent: 25,
         }
     }

@@ -18,7 +18,7 @@
 //!
 //! Not decided here: where copies live, when they are durable, what the time is, who may write.
 //! Time is used for display, for expiry, and to forget old operation ids. It never orders versions,
-//! except in buckets where the last write wins ([`Stamp`]).
+//! except in buckets where the last write wins ([`HlcTimestamp`]).
 
 mod write_checks;
 pub(crate) mod codec;
@@ -29,7 +29,7 @@ mod dot_allocation;
 pub mod mode;
 mod retry;
 pub mod actor_rules;
-mod stamp;
+mod timestamp;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_set;
@@ -50,7 +50,7 @@ pub use dot_allocation::{
 pub use mode::{counter, strong};
 pub use retry::RetryStatus;
 pub use actor_rules::NewActorRule;
-pub use stamp::Stamp;
+pub use timestamp::HlcTimestamp;
 pub use version_set::{
     Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
     RecentOp, Sibling, VersionSet,

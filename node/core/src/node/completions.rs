@@ -31,7 +31,7 @@ impl Components {
                     .clock
                     .on_bound_read(io_id, &value, shared.cluster.now)
                 {
-                    shared.cx().renew_stamp_lease();
+                    shared.cx().renew_timestamp_lease();
                 } else {
                     shared
                         .replica
@@ -103,7 +103,7 @@ impl Components {
             Continuation::Discarded(to, id, count) => {
                 self.directory.on_quarantined_dropped(cx, to, id, count);
             }
-            Continuation::Stamps => {
+            Continuation::TimestampLease => {
                 shared.clock.on_bound_written(io_id, true);
             }
             Continuation::Gaps(change) => self.on_gaps_stored(shared, change),
@@ -127,7 +127,7 @@ impl Components {
                 self.directory.on_quarantine_disk_full(cx);
             }
             Some(Continuation::LeftRingCleared(left)) => restore_left_ring_flag(cx, left),
-            Some(Continuation::Stamps) => {
+            Some(Continuation::TimestampLease) => {
                 shared.clock.on_bound_written(io_id, false);
             }
             Some(Continuation::DerivedTable) => self.derived_tables().on_batch_rejected(cx, io_id),

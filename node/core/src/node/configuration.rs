@@ -27,7 +27,7 @@ impl Components {
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
         self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();
-        shared.cx().renew_stamp_lease();
+        shared.cx().renew_timestamp_lease();
         shared.out.event(Event::RingChanged {
             epoch: config.epoch,
             phase: config.phase,

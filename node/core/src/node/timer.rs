@@ -131,6 +131,6 @@ fn expire_and_renew(components: &mut Components, shared: &mut SharedState) {
     shared.wake_permits.expire_permits(now);
     components.watchers.expire(now);
     shared.cx().forget_departed_clocks();
-    shared.cx().renew_stamp_lease();
+    shared.cx().renew_timestamp_lease();
     components.next_upkeep = now + UPKEEP_INTERVAL;
 }

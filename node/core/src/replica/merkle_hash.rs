@@ -15,7 +15,7 @@ use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
-    model::versions::{ContextKey, Stamp, VersionSet, codec},
+    model::versions::{ContextKey, HlcTimestamp, VersionSet, codec},
     replica::LocalRecord,
     storage::{RecordKey, format, merkle_trie::Depth},
 };
@@ -83,7 +83,7 @@ impl RecordHasher {
             out.put_u64_le(sibling.request_hash);
             out.put_u64_le(sibling.written_at_ms);
             out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
-            out.put_u64_le(version_set.stamp().map_or(0, Stamp::get));
+            out.put_u64_le(version_set.timestamp().map_or(0, HlcTimestamp::get));
             if let Some(content_type) = &sibling.content_type {
                 out.put_slice(content_type.as_str().as_bytes());
             }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     model::versions::{
-        Actor, LeaseExhausted, Stamp, VersionSet, VersionVector,
+        Actor, LeaseExhausted, HlcTimestamp, VersionSet, VersionVector,
         strong::{Ballot, Round, apply},
     },
     storage::{
@@ -56,9 +56,9 @@ impl Replica {
         above: Round,
         epoch: RingEpoch,
     ) -> Result<Round, LeaseExhausted> {
-        let stamp = above.stamp.next().get().max(epoch.get() << 32);
+        let sequence = above.sequence.next().get().max(epoch.get() << 32);
         Ok(Round {
-            stamp: Stamp::new(stamp),
+            sequence: HlcTimestamp::new(sequence),
             actor: Actor {
                 uuid: self.dot_allocator.uuid(),
                 epoch: self.dot_allocator.allocate_epoch()?,

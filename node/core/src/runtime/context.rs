@@ -2,7 +2,7 @@
 //!
 //! [`SharedState`] owns this state. [`Cx`] borrows it for one call into one part.
 
-mod stamps;
+mod timestamps;
 
 use std::{any::Any, fmt::Debug, time::Duration};
 
@@ -32,7 +32,7 @@ use crate::{
         gc_epoch::GcEpoch,
         limits::Limits,
         quorum::Nodes,
-        versions::{Stamp, VersionSet, strong::Round},
+        versions::{HlcTimestamp, VersionSet, strong::Round},
     },
     replica::{Caller, LocalRecord, Job, Location, OpHandle, Rejection, Replica, StoredRecord},
     runtime::{
@@ -343,14 +343,14 @@ impl Cx<'_> {
             merge.may_vote =
                 self.may_vote(record_key) && self.is_paxos_round_valid(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
-            && let Some(stamp) = merge.incoming.stamp()
-            && !self.clock.observe(stamp, self.now)
+            && let Some(timestamp) = merge.incoming.timestamp()
+            && !self.clock.observe(timestamp, self.now)
         {
             // The record's timestamp is in the future. Report that, but merge the record: otherwise
             // the replicas would differ until that time.
-            self.out.event(Event::StampAhead {
+            self.out.event(Event::TimestampAhead {
                 key: record_key.clone(),
-                stamp,
+                timestamp,
             });
         }
         let io_ids = self.out.io_id_counter();
@@ -513,8 +513,8 @@ impl Cx<'_> {
     }
 
     /// Returns the next timestamp for a last-write-wins write. `Err` says why none can be issued now.
-    pub(crate) fn next_stamp(&mut self) -> Result<Stamp, Limit> {
-        self.clock.next_stamp(self.now)
+    pub(crate) fn next_timestamp(&mut self) -> Result<HlcTimestamp, Limit> {
+        self.clock.next_timestamp(self.now)
     }
 
     pub(crate) fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {

@@ -307,7 +307,7 @@ mod tests {
             share: SHARE_MIN,
             ..Governor::default()
         };
-        governor.transfer_share = TransferShare { stamp: 1, percent };
+        governor.transfer_share = TransferShare { timestamp: 1, percent };
         let mut started_at = after(0);
         for now in (0..60_000).map(after) {
             governor.tick(now, 100, 100);

@@ -362,7 +362,7 @@ impl PageOp {
                     key: entry.write.record_key.clone(),
                     dot,
                     op: entry.write.op,
-                    stamp: state.stamp(),
+                    timestamp: state.timestamp(),
                     window_end: state.rules().window_end(dot),
                     rule: *rule,
                 });

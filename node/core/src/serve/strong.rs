@@ -41,7 +41,7 @@ use crate::{
     message::{Principal, Role},
     model::{
         quorum::{Quorum, SloppyFallbacks, Threshold},
-        versions::{Context, Stamp, VersionSet},
+        versions::{Context, HlcTimestamp, VersionSet},
     },
     runtime::{context::Cx, resend::ResendTimer},
     serve::{put::forward::ClientWrite, to_client_version},
@@ -117,7 +117,7 @@ fn report_paxos_step(cx: &mut Cx<'_>, step: PaxosStep) {
 
 /// Returns the signed causal context for a client, which holds a strong key's version number.
 fn sign_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
-    let context = Context::default().with_stamp(Some(Stamp::new(version)));
+    let context = Context::default().with_timestamp(Some(HlcTimestamp::new(version)));
     let cluster = &cx.cluster;
     cluster.context_key.seal(cluster.id, key, &context)
 }

@@ -31,7 +31,7 @@ use super::pieces::{self, FLAG_PIECES, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
-        Actor, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
+        Actor, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, HlcTimestamp,
         VersionSet, VersionVector,
         codec::{self, Malformed, Reader},
         strong::StrongState,
@@ -335,8 +335,8 @@ fn state_with_op_page(mode: &ModeState) -> Option<&StrongState> {
 fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 {
     match mode {
         ModeState::Siblings => MODE_SIBLINGS,
-        ModeState::Lww { stamp } => {
-            out.put_u64_le(stamp.get());
+        ModeState::Lww { timestamp } => {
+            out.put_u64_le(timestamp.get());
             MODE_LWW
         }
         ModeState::Strong { round, state } => {
@@ -364,12 +364,12 @@ fn read_mode(
     record: &Bytes,
     vector: &VersionVector,
 ) -> Result<ModeState, Malformed> {
-    let mut stamp = || Ok(Stamp::new(u64::from_le_bytes(reader.array()?)));
+    let mut timestamp = || Ok(HlcTimestamp::new(u64::from_le_bytes(reader.array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
-        MODE_LWW => ModeState::Lww { stamp: stamp()? },
+        MODE_LWW => ModeState::Lww { timestamp: timestamp()? },
         MODE_STRONG => ModeState::Strong {
-            round: stamp()?,
+            round: timestamp()?,
             state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
         },
         MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),

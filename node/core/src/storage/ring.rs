@@ -188,7 +188,7 @@ fn parse_version(bytes: &[u8]) -> Option<ClusterVersion> {
 
 pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
     let value = TRANSFER_SHARE_FORMAT.encode(|out| {
-        out.put_u64_le(share.stamp);
+        out.put_u64_le(share.timestamp);
         out.put_u8(share.percent);
     });
     Write::meta(META_TRANSFER_SHARE_KEY, value)
@@ -198,7 +198,7 @@ pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
 fn parse_transfer_share(bytes: &[u8]) -> Option<TransferShare> {
     let mut body = TRANSFER_SHARE_FORMAT.decode(bytes).ok()?;
     Some(TransferShare {
-        stamp: body.try_get_u64_le().ok()?,
+        timestamp: body.try_get_u64_le().ok()?,
         percent: body.try_get_u8().ok()?,
     })
 }

@@ -62,11 +62,11 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
                  timestamps in the future; the next write to each key gets a higher timestamp"
             );
         }
-        Event::StampAhead { key, stamp } => {
-            metrics.stamps_ahead.inc();
+        Event::TimestampAhead { key, timestamp } => {
+            metrics.timestamps_ahead.inc();
             let bucket = key.bucket.0;
             let key = key_fingerprint(&key.key);
-            tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
+            tracing::debug!(bucket, key, %timestamp, "a record has a timestamp in the future");
         }
         Event::Queried {
             examined,

@@ -134,7 +134,7 @@ pub(crate) struct Metrics {
     pub(crate) dots_allocated: Counter,
     pub(crate) corrupt_messages: Counter,
     pub(crate) clocks_corrected: Counter,
-    pub(crate) stamps_ahead: Counter,
+    pub(crate) timestamps_ahead: Counter,
     pub(crate) undecodable_messages: Counter,
     pub(crate) cancels: Counter,
     pub(crate) messages_sent: Counter,
@@ -262,7 +262,7 @@ impl Metrics {
                 "clock_corrections",
                 "Times that cluster time was corrected after running ahead",
             ),
-            stamps_ahead: counter(
+            timestamps_ahead: counter(
                 "stamps_ahead",
                 "Records merged with a timestamp in the future",
             ),

@@ -87,7 +87,7 @@ impl World {
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
-                self.read_oracle.collected(history, index, state.stamp());
+                self.read_oracle.collected(history, index, state.timestamp());
                 self.history.collected_ops.insert(index);
             }
         }

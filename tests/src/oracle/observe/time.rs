@@ -1,14 +1,14 @@
 //! Passes timestamps and expiry times to the oracles: when values expire, and which count as expired.
 
 use quorate_core::{
-    model::versions::Stamp,
+    model::versions::HlcTimestamp,
     storage::{Command, RecordKey, Table, Write, format},
 };
 use quorate_wire::Condition;
 
 use crate::{
     clients::history::{OpIndex, ReadContext},
-    oracle::{CheckResult, SiblingList, expiry, stamps},
+    oracle::{CheckResult, SiblingList, expiry, timestamps},
     world::{World, clock::unix_ms},
 };
 
@@ -16,21 +16,21 @@ const MS: u64 = 1_000_000;
 
 impl World {
     /// Checks the last-write-wins timestamp that a node gave to a write.
-    pub(super) fn check_stamp(&mut self, index: OpIndex, stamp: Stamp) {
+    pub(super) fn check_timestamp(&mut self, index: OpIndex, timestamp: HlcTimestamp) {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.workload.time_offset_ms);
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
-        let write = stamps::TimestampedWrite {
+        let write = timestamps::TimestampedWrite {
             reads_first: (is_strict || op.condition != Condition::None)
-                && op.stamps.is_empty()
+                && op.timestamps.is_empty()
                 && self.options.sites.client_sites.len() < 2,
             op: index,
-            stamp,
+            timestamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
-        let result = self.stamps.check_timestamp(&self.history, &write, self.now);
+        let result = self.timestamps.check_timestamp(&self.history, &write, self.now);
         self.record_check(result);
-        self.history.ops[index.index()].stamps.push(stamp);
+        self.history.ops[index.index()].timestamps.push(timestamp);
     }
 
     /// Records the earliest and the latest time at which a newly minted value may expire.

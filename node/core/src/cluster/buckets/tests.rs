@@ -25,7 +25,7 @@ fn the_default_bucket_exists_from_the_start_and_stays() {
 #[test]
 fn the_mode_is_chosen_at_creation_and_stays() {
     let mut catalogue = Catalogue::founding(5);
-    assert!(!catalogue.needs_stamps());
+    assert!(!catalogue.needs_timestamps());
     let mode = |mode| BucketOptions {
         mode: Some(mode),
         ..BucketOptions::default()
@@ -33,14 +33,14 @@ fn the_mode_is_chosen_at_creation_and_stays() {
     catalogue
         .create(A, "b", &mode(Mode::Lww), &ring_for(5))
         .unwrap();
-    assert!(catalogue.find("b").unwrap().rules().stamps_writes && catalogue.needs_stamps());
+    assert!(catalogue.find("b").unwrap().rules().uses_timestamps && catalogue.needs_timestamps());
     assert!(catalogue.set("b", &mode(Mode::Siblings), 5).is_err());
     assert!(
         !catalogue
             .find(DEFAULT_BUCKET)
             .unwrap()
             .rules()
-            .stamps_writes
+            .uses_timestamps
     );
 }
 

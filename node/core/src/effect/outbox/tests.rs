@@ -71,16 +71,16 @@ fn a_message_to_the_node_itself_stays_inside() {
 #[test]
 fn a_completion_belongs_to_the_part_that_asked() {
     let mut out = outbox();
-    out.persist(Vec::new(), Continuation::Stamps);
+    out.persist(Vec::new(), Continuation::TimestampLease);
     let Some(Output::Store(command)) = out.poll_output() else {
         panic!("it goes to the store");
     };
     let io_id = command.io_id();
-    assert!(out.is_writing(|then| matches!(then, Continuation::Stamps)));
+    assert!(out.is_writing(|then| matches!(then, Continuation::TimestampLease)));
     assert!(out.take_continuation(IoId(io_id.0 + 1)).is_none());
     assert!(matches!(
         out.take_continuation(io_id),
-        Some(Continuation::Stamps)
+        Some(Continuation::TimestampLease)
     ));
     assert!(out.take_continuation(io_id).is_none(), "it ends once");
 }

@@ -325,12 +325,12 @@ fn agrees_to_collect(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candida
 /// floor, because a recreated key starts at floor plus GC epoch.
 fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
-    let stamp = version_set
+    let timestamp = version_set
         .ballot()
-        .map_or(0, |ballot| ballot.round.stamp.get());
+        .map_or(0, |ballot| ballot.round.sequence.get());
     version_set
         .version_number()
-        .map_or(0, |version| floor.gc_epoch_for(version).max(stamp))
+        .map_or(0, |version| floor.gc_epoch_for(version).max(timestamp))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.

@@ -29,7 +29,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Actor, Dot, Stamp, VersionVector,
+            Actor, Dot, HlcTimestamp, VersionVector,
             counter::{Base, WindowEnd},
             strong::Round,
         },
@@ -766,7 +766,7 @@ fn strong() -> Vec<Message> {
     let record = Bytes::from_static(b"\x00record");
 
     let round = Round {
-        stamp: Stamp::new(7 << 32 | 1),
+        sequence: HlcTimestamp::new(7 << 32 | 1),
         actor: Actor {
             uuid: NodeUuid::new(1 << 64 | 2),
             epoch: 3,

@@ -19,7 +19,7 @@ use super::{
         counter::state::{FoldRound, CounterContext, ShardTotal},
         document::field_hashes::FieldHashes,
     },
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     version_vector::VersionVector,
 };
 use crate::model::key::RecordKey;
@@ -43,7 +43,7 @@ pub struct Context {
     /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
     pub seen_ops: Vec<OpId>,
     /// In last-write-wins buckets: the highest timestamp that the writer was shown.
-    pub stamp: Option<Stamp>,
+    pub timestamp: Option<HlcTimestamp>,
     /// In counter buckets: the state of each shard that the writer was shown.
     pub counter: Option<Box<CounterContext>>,
     /// In document buckets: the hashes of the fields that the writer was shown.
@@ -83,8 +83,8 @@ impl Context {
 
     /// Sets the highest last-write-wins timestamp that the writer was shown.
     #[must_use]
-    pub fn with_stamp(self, stamp: Option<Stamp>) -> Self {
-        Self { stamp, ..self }
+    pub fn with_timestamp(self, timestamp: Option<HlcTimestamp>) -> Self {
+        Self { timestamp, ..self }
     }
 
     /// True if the writer had read nothing.
@@ -135,8 +135,8 @@ impl ContextKey {
             out.put_u64_le(op.principal);
             out.put_u128_le(op.id);
         }
-        if let Some(stamp) = context.stamp {
-            out.put_u64_le(stamp.get());
+        if let Some(timestamp) = context.timestamp {
+            out.put_u64_le(timestamp.get());
         }
         if let Some(counter) = &context.counter {
             for round in [counter.voted, counter.base] {
@@ -227,16 +227,16 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     let fields = has_fields
         .then(|| FieldHashes::decode_from(&mut reader))
         .transpose()?;
-    let (stamp, counter) = match reader.remaining() {
+    let (timestamp, counter) = match reader.remaining() {
         0 => (None, None),
-        8 => (Some(Stamp::new(u64::from_le_bytes(reader.array()?))), None),
+        8 => (Some(HlcTimestamp::new(u64::from_le_bytes(reader.array()?))), None),
         _ => (None, Some(Box::new(read_counter(&mut reader, &vector)?))),
     };
     reader.expect_end()?;
     Ok(Context {
         vector,
         seen_ops: seen,
-        stamp,
+        timestamp,
         counter,
         field_hashes: fields.unwrap_or_default(),
         values_hash,

@@ -15,7 +15,7 @@ use super::{
     dot::{Actor, Dot, OpId, short_hash},
     retry::RetryStatus,
     actor_rules::{self, NewActorRule},
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
     version_vector::VersionVector,
 };
@@ -171,7 +171,7 @@ pub struct VersionWrite {
     pub expires_at_ms: Option<u64>,
     /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
     /// it above the versions that the write replaces.
-    pub stamp: Option<Stamp>,
+    pub timestamp: Option<HlcTimestamp>,
     /// Decides whether the write keeps its timestamp, and whether a counter has it among its duplicates.
     pub retry: RetryStatus,
     /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
@@ -255,7 +255,7 @@ pub fn coordinate_with_rule(
         Err(LeaseExhausted) => return ApplyOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
-    let stamp = write.stamp_over(&version_set);
+    let timestamp = write.effective_timestamp(&version_set);
     version_set.discard_seen_versions(&write.context, write.written_at_ms, write.now_ms);
     let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), allocator.uuid));
     let sibling = Sibling {
@@ -267,8 +267,8 @@ pub fn coordinate_with_rule(
         written_at_ms: write.written_at_ms,
         expires_at_ms: write.expires_at_ms,
     };
-    if let Some(stamp) = stamp {
-        version_set.add_lww_version(dot, sibling, stamp);
+    if let Some(timestamp) = timestamp {
+        version_set.add_lww_version(dot, sibling, timestamp);
     } else {
         version_set.add(dot, sibling);
     }

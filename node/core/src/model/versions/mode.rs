@@ -35,7 +35,7 @@ pub(crate) use self::interface::{
 use self::interface::{RecordRules, WriteRules};
 use super::{
     dot::{Actor, Dot},
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     version_set::{EqualDotsDiffer, ModeState, VersionSet},
     version_vector::VersionVector,
 };
@@ -99,13 +99,13 @@ impl VersionSet {
         }
     }
 
-    /// Returns the `Stamp` that orders this state among the key's other states: the last-write-wins
+    /// Returns the `HlcTimestamp` that orders this state among the key's other states: the last-write-wins
     /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
     #[must_use]
-    pub const fn stamp(&self) -> Option<Stamp> {
+    pub const fn timestamp(&self) -> Option<HlcTimestamp> {
         match self.mode {
             ModeState::Siblings | ModeState::Counter(_) | ModeState::Document(_) => None,
-            ModeState::Lww { stamp } | ModeState::Strong { round: stamp, .. } => Some(stamp),
+            ModeState::Lww { timestamp } | ModeState::Strong { round: timestamp, .. } => Some(timestamp),
         }
     }
 

@@ -21,7 +21,7 @@ impl RetryStatus {
     }
 
     /// Whether the write must not get a higher timestamp than another attempt with its date.
-    pub(crate) fn keeps_stamp(self) -> bool {
+    pub(crate) fn keeps_timestamp(self) -> bool {
         self >= Self::SameDate
     }
 

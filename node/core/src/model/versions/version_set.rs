@@ -28,7 +28,7 @@ use super::{
     context::Context,
     dot::{Dot, OpId, short_hash},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     version_vector::VersionVector,
     writer_table::{DatedOp, WRITER_RETENTION_MS},
 };
@@ -98,14 +98,14 @@ pub enum ModeState {
     /// The last write wins. There is exactly one version.
     Lww {
         /// The last-write-wins timestamp of the only version.
-        stamp: Stamp,
+        timestamp: HlcTimestamp,
     },
     /// A strongly consistent (Paxos) key. There is exactly one version, and the version vector covers
     /// only its dot. Operation ids are kept in `state`, so the version set's `recent` list is empty.
     Strong {
         /// The number of the Paxos round that proposed this state. This number and the version's dot
         /// together form the state's ballot.
-        round: Stamp,
+        round: HlcTimestamp,
         /// The key's version number, and the outcomes of its recent operations.
         state: Box<StrongState>,
     },
@@ -502,7 +502,7 @@ impl VersionSet {
         for (dot, ours) in &self.siblings {
             while theirs.next_if(|(their, _)| their < dot).is_some() {}
             if let Some((_, their)) = theirs.next_if(|(their, _)| their == dot)
-                && (!their.is_same_version(ours) || self.stamp() != other.stamp())
+                && (!their.is_same_version(ours) || self.timestamp() != other.timestamp())
             {
                 return Some(*dot);
             }

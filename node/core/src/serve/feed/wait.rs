@@ -31,7 +31,7 @@ use crate::{
     message::feed::{WatchScope, NamePrefix, WatchRequest},
     model::{
         quorum::Threshold,
-        versions::{BadContext, Context, Stamp},
+        versions::{BadContext, Context, HlcTimestamp},
     },
     replica::OpHandle,
     runtime::{
@@ -336,8 +336,8 @@ impl WaitOp {
         let known = self.seen_context.as_ref()?;
         let is_same = match got.version {
             // A key that is deleted or collected is what a caller without a context has seen.
-            Some(version) => known.stamp.map_or(got.siblings.is_empty(), |known| {
-                known == Stamp::new(version)
+            Some(version) => known.timestamp.map_or(got.siblings.is_empty(), |known| {
+                known == HlcTimestamp::new(version)
             }),
             None => {
                 let context = got

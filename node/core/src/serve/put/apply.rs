@@ -42,7 +42,7 @@ impl LocalWrite {
                 let job = Job::Coordinate(Box::new(intent));
                 cx.submit(coordinator.handle, coordinator.location(), job);
             }
-            Err(Limit::StampLease) if cx.is_renewing_stamp_lease() => return None,
+            Err(Limit::StampLease) if cx.is_renewing_timestamp_lease() => return None,
             Err(limit) => {
                 let rejected = JobResult::Rejected(Rejection::Limit(limit));
                 cx.out.notify(coordinator.handle, Notice::JobDone(rejected));

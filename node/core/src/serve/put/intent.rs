@@ -6,7 +6,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            WriteChecks, RetryStatus, Stamp, VersionSet, VersionWrite,
+            WriteChecks, RetryStatus, HlcTimestamp, VersionSet, VersionWrite,
             mode::{PreReadRule, RetryHandling},
         },
     },
@@ -41,10 +41,10 @@ impl EventualWrite {
         if self.timing.lacks_cluster_time || is_blind {
             return Err(Limit::ClocksCompared);
         }
-        let stamp = rules.stamps_writes.then(|| cx.next_stamp()).transpose()?;
+        let timestamp = rules.uses_timestamps.then(|| cx.next_timestamp()).transpose()?;
         // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
         // write then picks the same timestamp, so a later write replaces all its duplicates.
-        let stamp = stamp.map(|stamp| stamp.min(Stamp::at_ms(self.timing.issued_ms)));
+        let timestamp = timestamp.map(|timestamp| timestamp.min(HlcTimestamp::at_ms(self.timing.issued_ms)));
         let sent_ms = self.timing.sent_ms.unwrap_or(1);
         // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
         // forgotten.
@@ -68,7 +68,7 @@ impl EventualWrite {
             written_at_ms: self.timing.issued_ms.max(least_ms),
             sent_ms: self.timing.retry.is_possible().then_some(sent_ms),
             expires_at_ms: self.timing.expires_at_ms,
-            stamp,
+            timestamp,
             retry: if is_as_new && rules.retries == RetryHandling::Merged {
                 self.timing.retry.min(RetryStatus::Possible)
             } else {

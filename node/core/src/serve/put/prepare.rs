@@ -118,7 +118,7 @@ impl Preparation {
     pub(super) fn on_timeout(&mut self, cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
         if self.next_timeout().is_none_or(|at| cx.now.mono < at) {
             NextStep::Wait
-        } else if cx.is_renewing_stamp_lease() {
+        } else if cx.is_renewing_timestamp_lease() {
             *self = Self::await_lease(cx);
             NextStep::Wait
         } else if coordinator.request.is_none() || coordinator.write.timing.is_late(cx) {

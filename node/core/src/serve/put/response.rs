@@ -8,7 +8,7 @@ use quorate_wire::WriteReply;
 use super::{coordinator::Coordinator, replicate::Acks};
 use crate::{
     effect::event::Event,
-    model::versions::{Dot, OpId, NewActorRule, Stamp, VersionSet, counter::AckState, mode::WriteEffect},
+    model::versions::{Dot, OpId, NewActorRule, HlcTimestamp, VersionSet, counter::AckState, mode::WriteEffect},
     replica::StoredRecord,
     runtime::context::Cx,
     serve::{to_full_version, validate::EventualWrite},
@@ -41,7 +41,7 @@ impl AppliedWrite {
                 key: write.record_key.clone(),
                 dot,
                 op: write.op,
-                stamp: new_version_stamp(write, dot, version_set),
+                timestamp: new_version_timestamp(write, dot, version_set),
                 window_end: version_set.rules().window_end(dot),
                 rule,
             });
@@ -123,13 +123,13 @@ impl AppliedWrite {
 }
 
 /// Returns the timestamp of the new version, even if a newer version has replaced it already.
-fn new_version_stamp(write: &EventualWrite, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
+fn new_version_timestamp(write: &EventualWrite, dot: Dot, version_set: &VersionSet) -> Option<HlcTimestamp> {
     let own = version_set.siblings().find(|(other, _)| *other == dot);
     let issued = version_set
-        .stamp()
-        .map(|_| Stamp::at_ms(write.timing.issued_ms));
+        .timestamp()
+        .map(|_| HlcTimestamp::at_ms(write.timing.issued_ms));
     own.map_or_else(
-        || issued.max(write.context.stamp.map(Stamp::next)),
-        |_| version_set.stamp(),
+        || issued.max(write.context.timestamp.map(HlcTimestamp::next)),
+        |_| version_set.timestamp(),
     )
 }

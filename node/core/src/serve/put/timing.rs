@@ -124,7 +124,7 @@ impl WriteTiming {
             retry,
             expires_at_ms,
             lacks_cluster_time: begins_ms.is_none()
-                && (has_ttl || bucket.rules().stamps_writes || is_unreliable),
+                && (has_ttl || bucket.rules().uses_timestamps || is_unreliable),
         })
     }
 

@@ -15,7 +15,7 @@ use crate::{
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::{Stamp, VersionSet, VersionVector, digest, strong::Round},
+        versions::{HlcTimestamp, VersionSet, VersionVector, digest, strong::Round},
     },
     node::fixture::moving_config,
     storage::{RecordKey, Table, Write, format, scan::StoreRange},
@@ -122,8 +122,8 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
         let StrongRequest::Prepare { round, .. } = request else {
             panic!("promises come first");
         };
-        let stamp = Stamp::next(round.stamp);
-        let promised = Round { stamp, ..round };
+        let timestamp = HlcTimestamp::next(round.sequence);
+        let promised = Round { sequence: timestamp, ..round };
         let vote = StrongVote::Rejected { promised };
         fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
@@ -361,7 +361,7 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
     let record = write(&mut writer, &key, None);
     let round = decode(&writer, &key, &record).ballot().unwrap().round;
     let higher = Round {
-        stamp: Stamp::next(round.stamp),
+        sequence: HlcTimestamp::next(round.sequence),
         ..round
     };
     let (record_key, _) = locate(&writer, &key);

@@ -164,13 +164,13 @@ fn a_new_version_is_reported_with_its_own_stamp() {
             write.w = Some(1);
         });
     }
-    let stamps = fixture.events.iter().filter_map(|event| match event {
-        Event::DotAllocated { stamp, .. } => *stamp,
+    let timestamps = fixture.events.iter().filter_map(|event| match event {
+        Event::DotAllocated { timestamp, .. } => *timestamp,
         _ => None,
     });
-    let stamps: Vec<_> = stamps.collect();
+    let timestamps: Vec<_> = timestamps.collect();
     assert!(
-        stamps[0] < stamps[1],
+        timestamps[0] < timestamps[1],
         "both were written in one millisecond"
     );
 }

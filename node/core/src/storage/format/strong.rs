@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::model::versions::{
-    Actor, OpHash, Stamp,
+    Actor, OpHash, HlcTimestamp,
     codec::{self, Malformed, Reader},
     strong::{RecordedOp, OPS_PER_EVICTION, OpOutcome, OpRejection, Round, StrongState},
 };
@@ -181,7 +181,7 @@ fn read_ops(
 
 pub(super) fn put_vote(out: &mut BytesMut, vote: AcceptorState) {
     out.put_u8(u8::from(vote.accepted));
-    out.put_u64_le(vote.promised.stamp.get());
+    out.put_u64_le(vote.promised.sequence.get());
     out.put_u128_le(vote.promised.actor.uuid.get());
     codec::put_varint(out, vote.promised.actor.epoch);
 }
@@ -190,7 +190,7 @@ pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malfor
     Ok(AcceptorState {
         accepted: read_flag(reader)?,
         promised: Round {
-            stamp: Stamp::new(u64::from_le_bytes(reader.array()?)),
+            sequence: HlcTimestamp::new(u64::from_le_bytes(reader.array()?)),
             actor: Actor {
                 uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.array()?)),
                 epoch: reader.varint()?,

@@ -61,7 +61,7 @@ fn golden_lww() -> Record {
     let mut dot_allocator = sample::dot_allocator(1);
     let mut put = |local: Option<&VersionSet>, id| {
         let mut write = sample::write(id, Some("hello"));
-        write.stamp = Some(Stamp::at_ms(sample::NOW_MS));
+        write.timestamp = Some(HlcTimestamp::at_ms(sample::NOW_MS));
         sample::apply_write(local, &mut dot_allocator, write)
     };
     let first = put(None, 1);
@@ -71,7 +71,7 @@ fn golden_lww() -> Record {
 /// Returns the record of a strong key that remembers an increment and a refused write, with a Paxos vote.
 fn golden_strong() -> Record {
     let round = Round {
-        stamp: Stamp::new(3 << 32 | 4),
+        sequence: HlcTimestamp::new(3 << 32 | 4),
         actor: Actor {
             uuid: NodeUuid::new(1 << 64 | 5),
             epoch: 6,
@@ -235,10 +235,10 @@ fn other_shapes_of_the_same_content_are_refused() {
 
 #[test]
 fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
-    let stamped = [&[0, 0, 0][..], &[9; 8]].concat();
-    let strong = [&stamped[..], &[0; 4]].concat();
+    let timestamped = [&[0, 0, 0][..], &[9; 8]].concat();
+    let strong = [&timestamped[..], &[0; 4]].concat();
     for (mode, body) in [
-        (MODE_LWW, stamped),
+        (MODE_LWW, timestamped),
         (MODE_STRONG, strong),
         (0x30, vec![0; 3]),
     ] {

@@ -42,7 +42,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
     retries: RetryHandling::Subtracted,
     ttl_start: TtlStart::CounterWindow,
-    stamps_writes: false,
+    uses_timestamps: false,
     has_version_numbers: false,
     supports_renewals: false,
     supports_blind_deletes: false,

@@ -51,7 +51,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
     retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
-    stamps_writes: false,
+    uses_timestamps: false,
     has_version_numbers: false,
     supports_renewals: true,
     supports_blind_deletes: true,

@@ -32,7 +32,7 @@ pub(crate) struct BucketRules {
     pub(crate) retries: RetryHandling,
     pub(crate) ttl_start: TtlStart,
     /// True if each write gets a timestamp from the hybrid clock.
-    pub(crate) stamps_writes: bool,
+    pub(crate) uses_timestamps: bool,
     /// True if keys have version numbers. These never repeat, not even in a later bucket of the same name.
     pub(crate) has_version_numbers: bool,
     /// True if a value can get a new ttl without being written again.
@@ -232,7 +232,7 @@ pub(crate) trait RecordRules {
 
     fn context(&self, set: &VersionSet) -> Context {
         let seen = set.siblings().map(|(_, sibling)| sibling.op);
-        Context::new(set.vector.clone(), seen.collect()).with_stamp(set.stamp())
+        Context::new(set.vector.clone(), seen.collect()).with_timestamp(set.timestamp())
     }
 
     /// Hashes a value that a reader is shown. A client that waits for a change compares these hashes.

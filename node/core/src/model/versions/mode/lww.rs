@@ -1,6 +1,6 @@
 //! The mode in which the last write wins: only the version with the highest (stamp, dot) is kept.
 //!
-//! Each write gets a timestamp (`Stamp`) above everything that it has seen. So if a state's version
+//! Each write gets a timestamp (`HlcTimestamp`) above everything that it has seen. So if a state's version
 //! vector covers a dot, the state's timestamp is at least that dot's. The state with the greater version
 //! vector is therefore the later one in this mode too, and version vectors never decide between
 //! concurrent writes.
@@ -17,7 +17,7 @@ use crate::model::versions::{
     write_checks::{WriteChecks, Rejection},
     dot::Dot,
     dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
 };
 
@@ -25,7 +25,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Eventual(effect_of_request),
     retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
-    stamps_writes: true,
+    uses_timestamps: true,
     has_version_numbers: false,
     supports_renewals: false,
     supports_blind_deletes: true,
@@ -73,35 +73,35 @@ pub(crate) fn put(
 impl VersionWrite {
     /// True if a second copy of this write can do no harm, because its timestamp is not above the first's.
     pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
-        self.stamp.is_some_and(|at| Some(at.ms()) <= self.sent_ms)
+        self.timestamp.is_some_and(|at| Some(at.ms()) <= self.sent_ms)
     }
 
     /// Returns the timestamp under which this write enters `local`, if it has one.
     ///
     /// That is above everything that the writer has read. A first attempt is also above the local version. A
     /// retry is not: it could then replace a version that has superseded its first attempt.
-    pub(in crate::model::versions) fn stamp_over(&self, local: &VersionSet) -> Option<Stamp> {
-        let own = self.stamp?;
-        let before = if self.retry.keeps_stamp() {
-            self.context.stamp
+    pub(in crate::model::versions) fn effective_timestamp(&self, local: &VersionSet) -> Option<HlcTimestamp> {
+        let own = self.timestamp?;
+        let before = if self.retry.keeps_timestamp() {
+            self.context.timestamp
         } else {
-            local.stamp().max(self.context.stamp)
+            local.timestamp().max(self.context.timestamp)
         };
-        let least = before.map(Stamp::next);
+        let least = before.map(HlcTimestamp::next);
         least.max(Some(own))
     }
 }
 
 /// Returns a version's rank: its timestamp, then its dot. The version with the greatest rank wins.
-const fn rank_of(stamp: Stamp, dot: Dot) -> (Stamp, Dot) {
-    (stamp, dot)
+const fn rank_of(timestamp: HlcTimestamp, dot: Dot) -> (HlcTimestamp, Dot) {
+    (timestamp, dot)
 }
 
 impl VersionSet {
     /// Returns the rank of the only version, or `None` if there is no version.
-    fn rank(&self) -> Option<(Stamp, Dot)> {
+    fn rank(&self) -> Option<(HlcTimestamp, Dot)> {
         let (dot, _) = self.siblings.first()?;
-        Some(rank_of(self.stamp()?, *dot))
+        Some(rank_of(self.timestamp()?, *dot))
     }
 
     /// Adds a version under a new dot, and keeps the version with the greatest rank. The new version loses
@@ -110,13 +110,13 @@ impl VersionSet {
         &mut self,
         dot: Dot,
         sibling: Sibling,
-        stamp: Stamp,
+        timestamp: HlcTimestamp,
     ) {
         let issued_ms = sibling.written_at_ms;
         self.vector.insert(dot);
         let mut losers = vec![(dot, sibling)];
-        if Some(rank_of(stamp, dot)) > self.rank() {
-            self.mode = ModeState::Lww { stamp };
+        if Some(rank_of(timestamp, dot)) > self.rank() {
+            self.mode = ModeState::Lww { timestamp };
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {

@@ -31,7 +31,7 @@ use crate::model::{
         dot::{Dot, OpId},
         dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
         retry::RetryStatus,
-        stamp::Stamp,
+        timestamp::HlcTimestamp,
         version_set::{Sibling, VersionSet},
     },
 };
@@ -164,9 +164,9 @@ impl RestorePayload {
         allocator: &mut DotAllocator,
         mut write: VersionWrite,
     ) -> ApplyOutcome {
-        write.stamp = write
-            .stamp
-            .map(|stamp| stamp.min(Stamp::at_ms(self.write_time_ms)));
+        write.timestamp = write
+            .timestamp
+            .map(|timestamp| timestamp.min(HlcTimestamp::at_ms(self.write_time_ms)));
         write.written_at_ms = write.written_at_ms.max(write.now_ms);
         let mut coordinated = coordinate(local, allocator, write.clone());
         if let ApplyOutcome::NewVersion {

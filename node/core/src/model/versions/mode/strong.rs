@@ -25,7 +25,7 @@ use crate::model::{
     versions::{
         context::Context,
         dot::{Dot, OpId},
-        stamp::Stamp,
+        timestamp::HlcTimestamp,
         version_set::{Delta, ModeState, RecentOps, Sibling, VersionSet},
         version_vector::VersionVector,
     },
@@ -35,7 +35,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: Protocol::Consensus,
     retries: RetryHandling::NeverApplied,
     ttl_start: TtlStart::Proposal,
-    stamps_writes: false,
+    uses_timestamps: false,
     has_version_numbers: true,
     supports_renewals: true,
     supports_blind_deletes: true,
@@ -87,7 +87,7 @@ pub(crate) fn condition_of_request(
     request: &WriteRequest,
     context: &Context,
 ) -> Result<apply::Condition, ErrorBody> {
-    let seen = context.stamp.map(Stamp::get);
+    let seen = context.timestamp.map(HlcTimestamp::get);
     Ok(match (request.condition, seen, request.if_version) {
         (Condition::None, None, None) => apply::Condition::None,
         (Condition::IfAbsent, None, None) | (Condition::None, None, Some(0)) => {
@@ -113,14 +113,14 @@ impl RecordRules for StrongState {
 
     /// The context holds only the version number.
     fn context(&self, _: &VersionSet) -> Context {
-        Context::default().with_stamp(Some(Stamp::new(self.version)))
+        Context::default().with_timestamp(Some(HlcTimestamp::new(self.version)))
     }
 
     /// The delta lists only the operations of the last proposal.
     fn delta_since(&self, set: &VersionSet, before: &VersionSet, op_ids: &[OpId]) -> Delta {
         let ballot = set.ballot().expect("a strong state has one version");
         let mode = ModeState::Strong {
-            round: ballot.round.stamp,
+            round: ballot.round.sequence,
             state: Box::new(Self {
                 ops: self.ops_of_ballot(ballot).to_vec(),
                 writer_table: Arc::default(),
@@ -168,7 +168,7 @@ impl VersionSet {
         let mut version_set = Self::new();
         version_set.add(dot, sibling);
         version_set.mode = ModeState::Strong {
-            round: ballot.round.stamp,
+            round: ballot.round.sequence,
             state: Box::new(state),
         };
         version_set
@@ -201,12 +201,12 @@ impl VersionSet {
     /// Returns the Paxos ballot under which this state was proposed; `None` unless the key is strong.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
-        let ModeState::Strong { round: stamp, .. } = self.mode else {
+        let ModeState::Strong { round: timestamp, .. } = self.mode else {
             return None;
         };
         let (dot, _) = self.siblings().next()?;
         let round = Round {
-            stamp,
+            sequence: timestamp,
             actor: dot.actor,
         };
         Some(Ballot { round, n: dot.n })

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, write};
 use crate::model::versions::{
-    Delta, RetryStatus, Stamp, VersionSet, receive,
+    Delta, RetryStatus, HlcTimestamp, VersionSet, receive,
     strong::{
         Ballot, Round,
         apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
@@ -56,15 +56,15 @@ fn a_value_that_has_expired_here_does_not_come_back_empty() {
 #[test]
 fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
     let mut a = dot_allocator(1);
-    let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
+    let mut timestamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
-        write.stamp = Some(Stamp::at_ms(at_ms));
+        write.timestamp = Some(HlcTimestamp::at_ms(at_ms));
         write.retry = RetryStatus::Resent;
         apply_write(local, &mut a, write)
     };
-    let winner = stamped(None, 1, NOW_MS);
-    let after = stamped(Some(&winner), 2, NOW_MS - 1);
-    let later = stamped(Some(&after), 3, NOW_MS + 1);
+    let winner = timestamped(None, 1, NOW_MS);
+    let after = timestamped(Some(&winner), 2, NOW_MS - 1);
+    let later = timestamped(Some(&after), 3, NOW_MS + 1);
     let delta = after.delta_since(&winner, &[op(2)]);
     assert_eq!(merged(Some(&winner), &delta), Some(after));
     assert_eq!(merged(Some(&later), &delta), None);

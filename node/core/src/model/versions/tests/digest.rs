@@ -6,7 +6,7 @@ use super::{
     reference_model::{REPLICAS, HistoryStep, CausalModel, faulty_history, retrying_history},
     sample,
 };
-use crate::model::versions::{Stamp, VersionSet};
+use crate::model::versions::{HlcTimestamp, VersionSet};
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
@@ -79,14 +79,14 @@ fn different_values_under_one_dot_are_told_apart_by_their_requests() {
 fn where_the_last_write_wins_a_request_applied_twice_needs_its_value() {
     let mut one = sample::dot_allocator(1);
     let mut two = sample::dot_allocator(2);
-    let stamped = |id, ms| {
+    let timestamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
-        write.stamp = Some(Stamp::at_ms(ms));
+        write.timestamp = Some(HlcTimestamp::at_ms(ms));
         write
     };
-    let first = sample::apply_write(None, &mut one, stamped(1, 10));
-    let replaced = sample::apply_write(Some(&first), &mut one, stamped(2, 20));
-    let again = sample::apply_write(None, &mut two, stamped(1, 30));
+    let first = sample::apply_write(None, &mut one, timestamped(1, 10));
+    let replaced = sample::apply_write(Some(&first), &mut one, timestamped(2, 20));
+    let again = sample::apply_write(None, &mut two, timestamped(1, 30));
     assert_eq!(replaced.merged_with_digest(&again.without_values()), Ok(None));
     assert_matches_full_merge(&again, &replaced);
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Context, Dot, DotAllocator, RetryStatus, Stamp, VersionSet, coordinate, receive};
+use crate::model::versions::{Context, Dot, DotAllocator, RetryStatus, HlcTimestamp, VersionSet, coordinate, receive};
 
 const REPLICAS: usize = 3;
 
@@ -48,7 +48,7 @@ fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
     prop::collection::vec(step, 1..40)
 }
 
-type SeenWrites = BTreeSet<(Stamp, Dot)>;
+type SeenWrites = BTreeSet<(HlcTimestamp, Dot)>;
 
 struct LwwModel {
     states: Vec<Option<VersionSet>>,
@@ -112,20 +112,20 @@ impl LwwModel {
     fn put(&mut self, replica: usize, wall_ms: u64, delete: bool) {
         self.writes += 1;
         let mut write = sample::write(self.writes, (!delete).then_some("value"));
-        write.stamp = Some(Stamp::at_ms(wall_ms));
+        write.timestamp = Some(HlcTimestamp::at_ms(wall_ms));
         write.context = self.last_read.0.clone();
         let local = self.states[replica].as_ref();
         let version_set = sample::apply_write(local, &mut self.allocators[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
-        let stamp = version_set.stamp().expect("every version has one");
+        let timestamp = version_set.timestamp().expect("every version has one");
         let read = self.last_read.1.clone();
         let seen_writes = &mut self.seen_writes[replica];
         seen_writes.extend(read);
         assert!(
-            seen_writes.iter().all(|(other, _)| *other < stamp),
+            seen_writes.iter().all(|(other, _)| *other < timestamp),
             "above all it has seen"
         );
-        seen_writes.insert((stamp, dot));
+        seen_writes.insert((timestamp, dot));
         self.states[replica] = Some(version_set);
     }
 
@@ -151,19 +151,19 @@ fn state(version_set: &VersionSet) -> String {
 fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
     let old = |repeated| {
         let mut write = sample::write(1, Some("old"));
-        write.stamp = Some(Stamp::at_ms(10));
+        write.timestamp = Some(HlcTimestamp::at_ms(10));
         write.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
         write
     };
     let first = sample::apply_write(None, &mut sample::dot_allocator(1), old(false));
     let mut delete = sample::write(2, None);
-    delete.stamp = Some(Stamp::at_ms(20));
+    delete.timestamp = Some(HlcTimestamp::at_ms(20));
     delete.context = first.context();
     let deleted = sample::apply_write(Some(&first), &mut sample::dot_allocator(1), delete);
     // A stalled replica now executes its copy of the old write. It has seen a later write, but not the
     // delete.
     let mut another = sample::write(3, Some("another"));
-    another.stamp = Some(Stamp::at_ms(25));
+    another.timestamp = Some(HlcTimestamp::at_ms(25));
     let stored = sample::apply_write(None, &mut sample::dot_allocator(2), another);
     let late = sample::apply_write(Some(&stored), &mut sample::dot_allocator(2), old(true));
     let merged = merge_of(&late, &deleted);
@@ -184,8 +184,8 @@ proptest! {
             world.step(step);
             for replica in 0..REPLICAS {
                 let stored = world.state_of(replica);
-                let versions = stored.siblings().map(|(dot, _)| (stored.stamp(), dot));
-                let last = world.seen_writes[replica].last().map(|(stamp, dot)| (Some(*stamp), *dot));
+                let versions = stored.siblings().map(|(dot, _)| (stored.timestamp(), dot));
+                let last = world.seen_writes[replica].last().map(|(timestamp, dot)| (Some(*timestamp), *dot));
                 prop_assert_eq!(versions.collect::<Vec<_>>(), Vec::from_iter(last));
             }
         }
@@ -221,7 +221,7 @@ proptest! {
             let a = world.state_of(a);
             let b = world.state_of(b);
             if a.version_vector().dominates(b.version_vector()) {
-                prop_assert!(b.stamp() <= a.stamp());
+                prop_assert!(b.timestamp() <= a.timestamp());
             }
         }
     }
@@ -231,22 +231,22 @@ proptest! {
 fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
     let mut one = sample::dot_allocator(1);
     let mut two = sample::dot_allocator(2);
-    let stamped = |id, ms| {
+    let timestamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
-        write.stamp = Some(Stamp::at_ms(ms));
+        write.timestamp = Some(HlcTimestamp::at_ms(ms));
         write
     };
-    let first = sample::apply_write(None, &mut one, stamped(1, 10));
-    let replaced = sample::apply_write(Some(&first), &mut one, stamped(2, 20));
-    let again = sample::apply_write(None, &mut two, stamped(1, 30));
+    let first = sample::apply_write(None, &mut one, timestamped(1, 10));
+    let replaced = sample::apply_write(Some(&first), &mut one, timestamped(2, 20));
+    let again = sample::apply_write(None, &mut two, timestamped(1, 30));
     for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
-        assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
+        assert_eq!(merged.timestamp(), Some(HlcTimestamp::at_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
         let vector = merged.version_vector().clone();
         let recent = merged.recent_ops().clone();
         assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
-    let seen_writes = coordinate(Some(&replaced), &mut one, stamped(1, 40));
+    let seen_writes = coordinate(Some(&replaced), &mut one, timestamped(1, 40));
     assert_eq!(seen_writes, crate::model::versions::ApplyOutcome::AlreadyApplied);
 }

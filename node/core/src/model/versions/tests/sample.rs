@@ -48,7 +48,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         value,
         written_at_ms: NOW_MS,
         expires_at_ms: None,
-        stamp: None,
+        timestamp: None,
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: NOW_MS,

@@ -4,7 +4,7 @@ use quorate_wire::Limit;
 
 use super::sample::{apply_write, dot_allocator, put, write};
 use crate::model::versions::{
-    WriteChecks, ApplyOutcome, DotAllocator, Precondition, Rejection, Stamp, VersionSet, VersionWrite,
+    WriteChecks, ApplyOutcome, DotAllocator, Precondition, Rejection, HlcTimestamp, VersionSet, VersionWrite,
     mode::{lww, set, siblings},
 };
 
@@ -59,7 +59,7 @@ fn where_the_last_write_wins_one_version_is_not_too_many() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let mut second = test_write(2, Some("eggs"), false, 1);
     second.apply = lww::put;
-    second.write.stamp = Some(Stamp::at_ms(1));
+    second.write.timestamp = Some(HlcTimestamp::at_ms(1));
     check(Some(&one), &second).unwrap();
 }
 

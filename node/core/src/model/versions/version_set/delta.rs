@@ -61,7 +61,7 @@ impl VersionSet {
         base: &VersionVector,
         local: &Self,
     ) -> bool {
-        let has_stamp = self.stamp().is_some();
+        let has_timestamp = self.timestamp().is_some();
         if !local.vector.dominates(base) {
             return false;
         }
@@ -82,7 +82,7 @@ impl VersionSet {
                 // The value has expired here, so the merge removes it.
                 Some(None) => {}
                 // The version is superseded here, so the merge drops it.
-                None if !has_stamp => {}
+                None if !has_timestamp => {}
                 // Timestamps decide which version stays, so this one might, without its value.
                 None => return false,
             }

@@ -32,13 +32,13 @@ pub(super) fn begin(
             "the transfer share must be 1 to 100 percent, not {percent}"
         )));
     }
-    let stamp = cx.now.wall_ms.max(current.stamp.saturating_add(1));
+    let timestamp = cx.now.wall_ms.max(current.timestamp.saturating_add(1));
     let members = status::admitted_members(cx.cluster);
     poll_nodes(
         cx,
         origin,
         members,
-        &TransferShare { stamp, percent },
+        &TransferShare { timestamp, percent },
         deadline,
         move |cx, responses| {
             let lacks = |node: &_| match responses.response(*node) {

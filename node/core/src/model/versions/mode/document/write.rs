@@ -232,7 +232,7 @@ fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> 
         ReplaceScope::Nothing
     } else if !context.is_empty() {
         ReplaceScope::InContext(&context.vector)
-    } else if write.retry.keeps_stamp() {
+    } else if write.retry.keeps_timestamp() {
         ReplaceScope::Earlier
     } else {
         ReplaceScope::All
@@ -243,7 +243,7 @@ fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> 
 fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
     let date_ms = write.written_at_ms;
     // A retry must not undo a later renewal. A whole put restores an old document under its old date.
-    let yields = write.retry.keeps_stamp() && edit.kind != EditKind::PutAllFields;
+    let yields = write.retry.keeps_timestamp() && edit.kind != EditKind::PutAllFields;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
         set_at_ms,

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::versions::{
     dot::{Actor, OpHash},
-    stamp::Stamp,
+    timestamp::HlcTimestamp,
     writer_table::{self, DatedOp},
 };
 
@@ -26,7 +26,8 @@ pub const OPS_PER_EVICTION: usize = 16;
 pub struct Round {
     /// The round's number: the ring epoch in the upper 32 bits, and a counter below. It is not a
     /// timestamp, although it has that type.
-    pub stamp: Stamp,
+    #[serde(rename = "stamp")]
+    pub sequence: HlcTimestamp,
     /// Identifies the proposer. A proposer takes a new id for each round, so no two rounds are equal.
     pub actor: Actor,
 }
@@ -35,20 +36,20 @@ impl Round {
     /// The ring epoch in which the round began.
     #[must_use]
     pub const fn epoch(self) -> RingEpoch {
-        RingEpoch::new(self.stamp.get() >> 32)
+        RingEpoch::new(self.sequence.get() >> 32)
     }
 
     /// The round's number within its ring epoch.
     #[must_use]
     pub const fn number(self) -> u64 {
-        self.stamp.get() & u32::MAX as u64
+        self.sequence.get() & u32::MAX as u64
     }
 
-    /// Returns a lower bound of all Paxos rounds whose `stamp` field has this value.
+    /// Returns a lower bound of all Paxos rounds whose `sequence` field has this value.
     #[must_use]
-    pub const fn first(stamp: u64) -> Self {
+    pub const fn first(sequence: u64) -> Self {
         Self {
-            stamp: Stamp::new(stamp),
+            sequence: HlcTimestamp::new(sequence),
             actor: Actor {
                 uuid: quorate_ring::NodeUuid::new(0),
                 epoch: 0,
@@ -71,7 +72,7 @@ impl Ballot {
     /// the proposal that contained the operation.
     pub(super) fn short_hash(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
-        out.put_u64_le(self.round.stamp.get());
+        out.put_u64_le(self.round.sequence.get());
         out.put_u128_le(self.round.actor.uuid.get());
         out.put_u64_le(self.round.actor.epoch);
         out.put_u64_le(self.n);

@@ -132,7 +132,7 @@ impl ReferenceDocument {
                 read.assignments.contains(one) || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
             None => {
-                !request.write.retry.keeps_stamp() || one.1 <= date || self.superseded.contains(one)
+                !request.write.retry.keeps_timestamp() || one.1 <= date || self.superseded.contains(one)
             }
         };
         let is_touched = |path: &String| {
@@ -153,7 +153,7 @@ impl ReferenceDocument {
                 self.hidden.insert((reserve, date));
             }
         }
-        for path in written.keys().filter(|_| request.write.retry.keeps_stamp()) {
+        for path in written.keys().filter(|_| request.write.retry.keeps_timestamp()) {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));
                 self.superseded.insert(later);

@@ -13,9 +13,9 @@ const COUNTER_BITS: u32 = 16;
 
 /// A hybrid logical timestamp, which decides which of two writes is the last. Never taken from clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Stamp(u64);
+pub struct HlcTimestamp(u64);
 
-impl Stamp {
+impl HlcTimestamp {
     /// Returns the lowest timestamp within the unix millisecond `ms`.
     #[must_use]
     pub const fn at_ms(ms: u64) -> Self {
@@ -48,7 +48,7 @@ impl Stamp {
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for HlcTimestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counter = self.0 & (u64::MAX >> (64 - COUNTER_BITS));
         write!(f, "{}.{counter}", self.ms())
@@ -61,10 +61,10 @@ mod tests {
 
     #[test]
     fn stamps_are_in_the_order_of_time_and_then_of_count() {
-        let stamp = Stamp::at_ms(1_700_000_000_000);
-        assert!(stamp < stamp.next());
-        assert!(stamp.next() < Stamp::at_ms(1_700_000_000_001));
-        assert_eq!(stamp.next().ms(), 1_700_000_000_000);
-        assert_eq!(stamp.next().to_string(), "1700000000000.1");
+        let timestamp = HlcTimestamp::at_ms(1_700_000_000_000);
+        assert!(timestamp < timestamp.next());
+        assert!(timestamp.next() < HlcTimestamp::at_ms(1_700_000_000_001));
+        assert_eq!(timestamp.next().ms(), 1_700_000_000_000);
+        assert_eq!(timestamp.next().to_string(), "1700000000000.1");
     }
 }

@@ -61,7 +61,7 @@ impl Cx<'_> {
     }
 
     /// True while the lease of timestamps is on its way from or to the disk.
-    pub(crate) const fn is_renewing_stamp_lease(&self) -> bool {
+    pub(crate) const fn is_renewing_timestamp_lease(&self) -> bool {
         self.clock.is_renewing_bound()
     }
 
@@ -75,8 +75,8 @@ impl Cx<'_> {
 
     /// Keeps the stored upper bound on last-write-wins timestamps ahead of the time. First reads the
     /// bound that an earlier process stored.
-    pub(crate) fn renew_stamp_lease(&mut self) {
-        if !self.cluster.catalogue.needs_stamps() {
+    pub(crate) fn renew_timestamp_lease(&mut self) {
+        if !self.cluster.catalogue.needs_timestamps() {
             return;
         }
         self.rewind_clock_if_ahead();
@@ -91,9 +91,9 @@ impl Cx<'_> {
             }));
         } else if let Some(write) = self
             .clock
-            .extend_stamp_bound(self.now, self.out.peek_io_id())
+            .extend_timestamp_bound(self.now, self.out.peek_io_id())
         {
-            self.out.persist(vec![write], Continuation::Stamps);
+            self.out.persist(vec![write], Continuation::TimestampLease);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{
     message::Message,
-    model::versions::{ContextKey, Stamp},
+    model::versions::{ContextKey, HlcTimestamp},
     node::Node,
 };
 use quorate_wire::{OpIdParts, Request};
@@ -41,17 +41,17 @@ const ROUNDING_MS: u64 = 10;
 
 /// What the oracle knows of one key's timestamps.
 #[derive(Clone, Copy, Debug, Default)]
-struct KeyStamps {
+struct KeyTimestamps {
     /// Among the key's acknowledged writes, the one that was first sent most recently.
     last_acked: Option<OpIndex>,
     /// The greatest timestamp that a write to the key has received.
-    greatest: Option<Stamp>,
+    greatest: Option<HlcTimestamp>,
 }
 
 /// The oracle for the last-write-wins timestamps of a run.
 #[derive(Debug)]
-pub struct Stamps {
-    keys: Vec<KeyStamps>,
+pub struct TimestampOracle {
+    keys: Vec<KeyTimestamps>,
 }
 
 /// A dot that a node minted with a last-write-wins timestamp.
@@ -60,7 +60,7 @@ pub struct TimestampedWrite {
     /// The operation that got the dot.
     pub op: OpIndex,
     /// The timestamp of the new version.
-    pub stamp: Stamp,
+    pub timestamp: HlcTimestamp,
     /// The true time in unix milliseconds; `None` if the node cannot know it.
     pub time_ms: Option<u64>,
     /// True if the coordinator read from a majority before it wrote, and no earlier attempt of the write was
@@ -68,12 +68,12 @@ pub struct TimestampedWrite {
     pub reads_first: bool,
 }
 
-impl Stamps {
+impl TimestampOracle {
     /// Returns the oracle for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
         Self {
-            keys: vec![KeyStamps::default(); keys],
+            keys: vec![KeyTimestamps::default(); keys],
         }
     }
 
@@ -89,31 +89,31 @@ impl Stamps {
     /// Checks the last-write-wins timestamp that a node has given to a write.
     pub fn check_timestamp(&mut self, history: &History, write: &TimestampedWrite, at: u64) -> CheckResult {
         let TimestampedWrite {
-            op: index, stamp, ..
+            op: index, timestamp, ..
         } = *write;
         let op = history.op(index);
         let known = &mut self.keys[index_of(op.key)];
         let before = known.greatest;
-        known.greatest = before.max(Some(stamp));
+        known.greatest = before.max(Some(timestamp));
         // Retries can give a write several timestamps. For each write that this client had read, assume the
         // lowest.
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
-        let floor = seen.filter_map(|&seen| history.op(seen).stamps.iter().min());
+        let floor = seen.filter_map(|&seen| history.op(seen).timestamps.iter().min());
         if let Some(floor) = floor.max()
-            && stamp <= *floor
+            && timestamp <= *floor
             && op.reuse == IdReuse::No
         {
-            let detail = format!("{index:?} is stamped {stamp}, and its author had seen {floor}");
+            let detail = format!("{index:?} is stamped {timestamp}, and its author had seen {floor}");
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let Some(time_ms) = write.time_ms else {
             return Ok(());
         };
-        let most = before.map_or(0, Stamp::ms).max(time_ms) + ROUNDING_MS;
+        let most = before.map_or(0, HlcTimestamp::ms).max(time_ms) + ROUNDING_MS;
         let oldest = time_ms - (at.saturating_sub(op.started) + CLOCK_TOLERANCE) / 1_000_000;
-        if !(oldest..=most).contains(&stamp.ms()) {
+        if !(oldest..=most).contains(&timestamp.ms()) {
             let detail = format!(
-                "{index:?} of key {} is stamped {stamp} at {time_ms}, after {before:?}",
+                "{index:?} of key {} is stamped {timestamp} at {time_ms}, after {before:?}",
                 op.key
             );
             return Err(Violation::new(GUARANTEE, at, detail));
@@ -127,17 +127,17 @@ impl Stamps {
         };
         let other = history.op(last);
         let is_late = op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !write.reads_first;
-        let winner = other.stamps.iter().min().copied();
+        let winner = other.timestamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
-        let seen = seen.flat_map(|&seen| &history.op(seen).stamps).max();
+        let seen = seen.flat_map(|&seen| &history.op(seen).timestamps).max();
         // Only its date shows that a write is delayed.
         if is_late
             && op.id.is_some_and(|id| !id.is_app_chosen)
             && matches!(other.outcome, OpStatus::Acknowledged { .. })
-            && winner.is_some_and(|winner| winner < stamp && seen < Some(&winner))
+            && winner.is_some_and(|winner| winner < timestamp && seen < Some(&winner))
         {
             let detail = format!(
-                "{index:?} of key {}, first sent at {}, is stamped {stamp}, above {last:?}, \
+                "{index:?} of key {}, first sent at {}, is stamped {timestamp}, above {last:?}, \
                  acknowledged and sent at {} with {winner:?}",
                 op.key, op.started, other.started
             );
@@ -148,7 +148,7 @@ impl Stamps {
 }
 
 /// Checks that an acknowledged write has not lost against a version that its author had seen. Unlike
-/// [`Stamps::check_timestamp`], this does not rely on the timestamp that the node reports.
+/// [`TimestampOracle::check_timestamp`], this does not rely on the timestamp that the node reports.
 pub(super) fn check_beats_context(
     history: &History,
     index: OpIndex,
@@ -158,7 +158,7 @@ pub(super) fn check_beats_context(
     let mut seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
     // A write that was applied twice may have a higher timestamp than the one that was seen.
     let winner =
-        seen.find(|seen| listing.ops.contains(seen) && history.op(**seen).stamps.len() == 1);
+        seen.find(|seen| listing.ops.contains(seen) && history.op(**seen).timestamps.len() == 1);
     winner.map_or(Ok(()), |winner| {
         let detail = format!("{index:?} has lost against {winner:?}, which its author had seen");
         Err(Violation::new(GUARANTEE, listing.at, detail))
@@ -245,11 +245,11 @@ impl World {
     }
 
     /// Checks a new stamp against the way in which its write has arrived.
-    pub(super) fn check_stamp_order(
+    pub(super) fn check_timestamp_order(
         &self,
         node: usize,
         index: OpIndex,
-        stamp: Stamp,
+        timestamp: HlcTimestamp,
     ) -> CheckResult {
         let op = self.history.op(index);
         let arrival = self.observers[node]
@@ -271,8 +271,8 @@ impl World {
                     .and_then(|latest| latest.forgotten(op.key));
                 let stored = self
                     .record(node, op.key)
-                    .and_then(|record| record.version_set.stamp());
-                stored.filter(|stored| stamp <= *stored && collected < Some(*stored))
+                    .and_then(|record| record.version_set.timestamp());
+                stored.filter(|stored| timestamp <= *stored && collected < Some(*stored))
             }
             Some(WriteArrival::Repeated) => {
                 let key = &self.layout.record_keys[index_of(op.key)];
@@ -280,15 +280,15 @@ impl World {
                 let seen = op
                     .seen
                     .as_ref()
-                    .and_then(|seen| secret.open(CLUSTER_ID, key, &seen.context).ok()?.stamp);
-                let original = op.id.and_then(|id| date_ms(id.id)).map(Stamp::at_ms);
-                original.filter(|original| *original < stamp && seen.map(Stamp::next) < Some(stamp))
+                    .and_then(|seen| secret.open(CLUSTER_ID, key, &seen.context).ok()?.timestamp);
+                let original = op.id.and_then(|id| date_ms(id.id)).map(HlcTimestamp::at_ms);
+                original.filter(|original| *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp))
             }
             Some(WriteArrival::First | WriteArrival::Other) | None => None,
         };
         violated.map_or(Ok(()), |bound| {
             let detail = format!(
-                "{index:?} has arrived as {arrival:?}, and is stamped {stamp} despite {bound}"
+                "{index:?} has arrived as {arrival:?}, and is stamped {timestamp} despite {bound}"
             );
             Err(Violation::new(GUARANTEE, self.now, detail))
         })
