@@ -327,7 +327,7 @@ fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
     let mut hits = CounterFixture::with(options, 0);
     let node = hits.owners[0];
     let wait_ms =
-        |hits: &CounterFixture| (hits.cluster.world.fold_deadline() - hits.cluster.world.now) / 1_000_000;
+        |hits: &CounterFixture| (hits.cluster.world.compaction_deadline() - hits.cluster.world.now) / 1_000_000;
     let usual_ms = wait_ms(&hits);
     hits.cluster.world.processes[node].clock.set_offset(160_000);
     hits.cluster.wait(2_000);
@@ -341,11 +341,11 @@ fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
         ..hits.increment(1)
     };
     hits.write(node, Request::Put(retry));
-    let deadline = hits.cluster.world.fold_deadline();
-    let is_folded = |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
+    let deadline = hits.cluster.world.compaction_deadline();
+    let is_compacted = |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
     hits.cluster.wait(usual_ms);
-    assert!(!is_folded(&hits));
-    while !is_folded(&hits) {
+    assert!(!is_compacted(&hits));
+    while !is_compacted(&hits) {
         assert!(hits.cluster.world.now < deadline);
         hits.cluster.wait(1_000);
     }

@@ -288,11 +288,11 @@ fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
     key.send_with_w_1(increment).unwrap();
     key.cluster.wait(100);
     let (record, ..) = key.record(0);
-    let fold = record
+    let compaction = record
         .counter()
         .unwrap()
-        .propose(&[], unix_ms(key.cluster.world.now));
-    assert!(fold.is_some());
+        .propose_compaction(&[], unix_ms(key.cluster.world.now));
+    assert!(compaction.is_some());
 }
 
 #[test]

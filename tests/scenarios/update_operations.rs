@@ -299,7 +299,7 @@ fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
     let [first, again] = [&first, &again].map(|record| record.counter().unwrap());
     assert_eq!((first.value(), again.value()), (Some(1), Some(1)));
     assert_ne!(first.hash(), again.hash());
-    assert!(again.propose(&[], 1).is_none() && again.propose(&[], u64::MAX).is_some());
+    assert!(again.propose_compaction(&[], 1).is_none() && again.propose_compaction(&[], u64::MAX).is_some());
 }
 
 /// The disk refuses the first of two writes with the same term, and takes the second.

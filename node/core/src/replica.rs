@@ -21,7 +21,7 @@ mod corruption;
 mod index_entries;
 mod expiry;
 mod fallback_shards;
-mod fold;
+mod counter_compaction;
 pub(crate) mod merkle_hash;
 mod local_record;
 mod hint_queries;
@@ -81,7 +81,7 @@ pub(crate) use self::{
     local_record::{LocalRecord, StoredRecord},
     hint_index::HintSummary,
     job::{
-        Caller, JobResult, FoldVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
+        Caller, JobResult, CompactionVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
         RecordWrite, Rejection,
     },
     location::Location,
@@ -655,13 +655,13 @@ impl Replica {
                 self.collect_garbage(io_ids, entry, location, caller, agreed);
                 JobWait::No
             }
-            Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
+            Job::VoteOnCompaction(vote) => match self.vote_on_compaction(entry, location, caller, &vote) {
                 JobWait::No => JobWait::No,
                 waits @ (JobWait::ForNextWrite | JobWait::ForPendingWrites | JobWait::ForVote(..)) => {
                     self.require_fsync(waits, true, &mut next.must_sync)
                 }
             },
-            Job::Fold(base) => self.commit_fold(entry, location, caller, *base),
+            Job::CompactCounter(base) => self.commit_compaction(entry, location, caller, *base),
             Job::DeleteIndexEntry(stale, indexes) => {
                 if is_idle {
                     self.drop_stale_index_entry(io_ids, entry, location, stale, &indexes);

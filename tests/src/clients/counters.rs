@@ -90,7 +90,7 @@ pub(crate) struct CounterClients {
     tombstone_age: u64,
     /// The latest time that a node has guessed before it knew the cluster's time, in unix milliseconds.
     guessed_time_ms: u64,
-    pub(crate) folds: u64,
+    pub(crate) compactions: u64,
     /// When each node last adopted a configuration.
     adopted_at: BTreeMap<usize, u64>,
 }
@@ -125,7 +125,7 @@ impl CounterClients {
             recent_reads: Vec::new(),
             tombstone_age: nanos(options.limits.tombstone_age),
             guessed_time_ms: 0,
-            folds: 0,
+            compactions: 0,
             adopted_at: BTreeMap::new(),
         }
     }
@@ -141,7 +141,7 @@ impl CounterClients {
                     .filter(|increment| increment.times_applied > 1)
                     .count() as u64,
             ),
-            ("folds", self.folds),
+            ("folds", self.compactions),
         ]
     }
 
@@ -536,7 +536,7 @@ impl World {
     }
 
     /// Returns a counter that has a note, or more shards than owners, on the disk of one of them.
-    fn unfolded_counter(&self) -> Option<String> {
+    fn uncompacted_counter(&self) -> Option<String> {
         (0..self.counters.counters.len()).find_map(|number| {
             let (key, owners) = self.counter_key(number)?;
             owners.iter().find_map(|node| {
@@ -561,7 +561,7 @@ impl World {
     /// Returns the simulated time by which a healthy cluster must have folded all increments so far. Their
     /// age counts from their dates, which are in the future if a node had to guess them from a fast clock.
     #[must_use]
-    pub const fn fold_deadline(&self) -> u64 {
+    pub const fn compaction_deadline(&self) -> u64 {
         let ahead_ms = self
             .counters
             .guessed_time_ms
@@ -577,9 +577,9 @@ impl World {
         }
         self.read_each_counter()?;
         self.await_counter_expiry();
-        let limit = self.fold_deadline();
+        let limit = self.compaction_deadline();
         while let Some(detail) = self
-            .unfolded_counter()
+            .uncompacted_counter()
             .filter(|_| self.counters.tombstone_age < 60 * SECOND && self.violation.is_none())
         {
             if limit < self.now {

@@ -87,7 +87,7 @@ impl World {
                 false
             }
             NodeEvent::Covered(mark) => {
-                self.counters.folds += u64::from(*mark == Mark::FoldAgreed);
+                self.counters.compactions += u64::from(*mark == Mark::CounterCompactionAgreed);
                 self.queries.leaf_walks += u64::from(*mark == Mark::WideLeafCompared);
                 if *mark == Mark::TransferCursorStored {
                     self.interrupt_transfer(node);

@@ -73,11 +73,11 @@ impl World {
                     && lacks_time()
         } else if error.limit == Some(Limit::RememberedOperations) {
             // A fold forgets too. Only simulated clusters fold within seconds.
-            let folds_after = nanos(self.options.limits.tombstone_age);
+            let compacts_after = nanos(self.options.limits.tombstone_age);
             let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
                 || write.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters();
-            let is_folded = is_counter && folds_after < RETRY_WINDOW;
-            let window = if is_folded { folds_after } else { RETRY_WINDOW };
+            let is_compacted = is_counter && compacts_after < RETRY_WINDOW;
+            let window = if is_compacted { compacts_after } else { RETRY_WINDOW };
             // A node that does not know the time yet dates a write by its own clock, and an increment by
             // the caller's. And a counter's shard without increments is folded at once.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;

@@ -281,7 +281,7 @@ pub enum Mark {
     /// A comparison has left a wide Merkle leaf alone, because it was walked a moment ago.
     WideLeafSkipped,
     /// The owners of a counter have agreed on a fold.
-    FoldAgreed,
+    CounterCompactionAgreed,
 }
 
 /// A step of Paxos for a key of a strongly consistent bucket.

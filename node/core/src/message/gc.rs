@@ -4,7 +4,7 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    model::{gc_epoch::GcEpoch, versions::counter::Base},
+    model::{gc_epoch::GcEpoch, versions::counter::CompactedBase},
     storage::RecordKey,
 };
 
@@ -14,9 +14,11 @@ pub enum GcAction {
     /// Delete the record, which holds only tombstones.
     Collect,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
-    Compact,
+    #[serde(rename = "Compact")]
+    PruneVector,
     /// Give a counter this base, in place of the shards and duplicates that it sums up.
-    Fold(Box<Base>),
+    #[serde(rename = "Fold")]
+    CompactCounter(Box<CompactedBase>),
 }
 
 /// A GC candidate: a key, and the state that every owner must have.

@@ -230,8 +230,8 @@ impl HintIndex {
             | Job::ReadLatest
             | Job::Quarantine(..)
             | Job::Gc(_)
-            | Job::VoteOnFold(_)
-            | Job::Fold(_)
+            | Job::VoteOnCompaction(_)
+            | Job::CompactCounter(_)
             | Job::DeleteIndexEntry(..)
             | Job::Remove
             | Job::EndRecovery { .. }

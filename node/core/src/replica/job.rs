@@ -22,7 +22,7 @@ use crate::{
         limits::RECORD_METADATA_BYTES,
         versions::{
             WriteChecks, Dot, NewActorRule, VersionSet, VersionVector, VersionWrite,
-            counter::Base,
+            counter::CompactedBase,
             mode::{WriteEffect, document::edit::EditKind},
             strong::Round,
         },
@@ -197,10 +197,10 @@ impl WriteIntent {
 
 /// A request to vote on the fold of a counter.
 #[derive(Debug)]
-pub(crate) struct FoldVote {
-    pub(crate) base: Base,
+pub(crate) struct CompactionVote {
+    pub(crate) base: CompactedBase,
     /// The hash of the part that the initiator would fold.
-    pub(crate) part: u128,
+    pub(crate) part_hash: u128,
     /// False for the vote after the fence.
     pub(crate) is_first_vote: bool,
 }
@@ -243,9 +243,9 @@ pub(crate) enum Job {
     /// on.
     Gc(GcRequest),
     /// Votes on the fold of a counter. [`JobResult::Stored`] means yes.
-    VoteOnFold(Box<FoldVote>),
+    VoteOnCompaction(Box<CompactionVote>),
     /// Gives a counter the base that its owners have agreed on.
-    Fold(Box<Base>),
+    CompactCounter(Box<CompactedBase>),
     /// Deletes this entry, unless the record has it in one of its bucket's indexes. There is no result.
     DeleteIndexEntry(Bytes, Arc<[IndexInfo]>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
@@ -532,8 +532,8 @@ impl Job {
             | Self::EndRecovery { .. }
             | Self::Promise(_)
             | Self::Recover(..)
-            | Self::VoteOnFold(_)
-            | Self::Fold(_)
+            | Self::VoteOnCompaction(_)
+            | Self::CompactCounter(_)
             | Self::DeleteIndexEntry(..)
             | Self::Gc(_) => None,
         }

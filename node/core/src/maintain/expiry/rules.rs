@@ -29,8 +29,8 @@ pub(super) fn pending_maintenance(cluster: &Cluster, key: &RecordKey, local_stat
     }
     let can_shrink = match state.rules().compaction() {
         RecordCompaction::PruneVector => gc::has_long_vector(&cluster.limits, state),
-        RecordCompaction::Fold(counter) => {
-            counter.may_fold() && counter.has_closed_part(&gc::owner_directories(cluster, key))
+        RecordCompaction::CompactCounter(counter) => {
+            counter.may_compact() && counter.has_compactable_part(&gc::owner_directories(cluster, key))
         }
     };
     if can_shrink {

@@ -49,15 +49,15 @@ pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Opti
         return Some((digest(state), GcAction::Collect));
     }
     match state.rules().compaction() {
-        RecordCompaction::Fold(counter) => {
+        RecordCompaction::CompactCounter(counter) => {
             let directories = owner_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
-            let base = counter.propose(&directories, cutoff_ms(cx)?)?;
-            Some((counter.part(&base)?, GcAction::Fold(Box::new(base))))
+            let base = counter.propose_compaction(&directories, cutoff_ms(cx)?)?;
+            Some((counter.compacted_part_hash(&base)?, GcAction::CompactCounter(Box::new(base))))
         }
         RecordCompaction::PruneVector => {
-            has_long_vector(cx.limits, state).then(|| (digest(state), GcAction::Compact))
+            has_long_vector(cx.limits, state).then(|| (digest(state), GcAction::PruneVector))
         }
     }
 }

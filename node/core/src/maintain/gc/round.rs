@@ -18,7 +18,7 @@ use crate::{
         notice::InternalEvent,
     },
     message::gc::{Candidate, GcMessage, GcReadiness, GcAction},
-    model::{gc_epoch::GcEpoch, versions::counter::FoldRound},
+    model::{gc_epoch::GcEpoch, versions::counter::CompactionRound},
     runtime::{context::Cx, scatter_gather::Gather, operation::Reply, resend::ResendTimer},
 };
 
@@ -45,8 +45,8 @@ struct RoundKey {
     owners: Vec<NodeId>,
 }
 
-const fn is_fold(key: &RoundKey) -> bool {
-    matches!(key.candidate.action, GcAction::Fold(_))
+const fn is_counter_compaction(key: &RoundKey) -> bool {
+    matches!(key.candidate.action, GcAction::CompactCounter(_))
 }
 
 #[derive(Debug)]
@@ -170,12 +170,12 @@ impl TombstoneGc {
             if owners.first() != Some(&cx.cluster.me) {
                 continue;
             }
-            if let GcAction::Fold(base) = &mut candidate.action {
-                let Some(number) = *number.get_or_insert_with(|| cx.replica.next_fold_number())
+            if let GcAction::CompactCounter(base) = &mut candidate.action {
+                let Some(number) = *number.get_or_insert_with(|| cx.replica.next_compaction_number())
                 else {
                     continue;
                 };
-                base.round = FoldRound { epoch, number };
+                base.round = CompactionRound { epoch, number };
             }
             keys.push(RoundKey { candidate, owners });
         }
@@ -273,14 +273,14 @@ impl TombstoneGc {
                 let members = cx.cluster.ring.members().iter();
                 round.begin_step(cx, GcStep::Fence, members.map(|member| member.id));
             }
-            GcStep::Fence if round.keys.iter().any(is_fold) => {
-                round.begin_step(cx, GcStep::VoteAgain, round.owners(is_fold));
+            GcStep::Fence if round.keys.iter().any(is_counter_compaction) => {
+                round.begin_step(cx, GcStep::VoteAgain, round.owners(is_counter_compaction));
             }
             GcStep::Fence | GcStep::VoteAgain => {
                 // All members now refuse older copies of these records, so the owners may delete
                 // the tombstones.
-                if round.keys.iter().any(is_fold) {
-                    cx.out.event(Event::Covered(Mark::FoldAgreed));
+                if round.keys.iter().any(is_counter_compaction) {
+                    cx.out.event(Event::Covered(Mark::CounterCompactionAgreed));
                 }
                 round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }
@@ -350,8 +350,8 @@ impl GcRound {
 
     /// Returns the indexes of the keys about which the current step asks a member.
     fn keys_for_member(&self, member: NodeId) -> Vec<usize> {
-        let only_folds = matches!(self.step, GcStep::VoteAgain);
-        let is_included = |key: &RoundKey| key.owners.contains(&member) && (is_fold(key) || !only_folds);
+        let only_counters = matches!(self.step, GcStep::VoteAgain);
+        let is_included = |key: &RoundKey| key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters);
         (0..self.keys.len())
             .filter(|at| is_included(&self.keys[*at]))
             .collect()

@@ -159,7 +159,7 @@ fn a_tombstone_stays_while_an_owner_has_another_state() {
 
 /// Returns a node that has proposed to fold the only shard of a counter, which a fallback has made, and the
 /// key. The owners have agreed, and all members are fenced.
-fn folding() -> (Fixture, String) {
+fn with_fenced_compaction() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
     let key = fixture.key_with(|_, owners| owners[0] == node(1));
@@ -201,7 +201,7 @@ fn folding() -> (Fixture, String) {
 #[test]
 fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
     for agrees in [true, false] {
-        let (mut fixture, key) = folding();
+        let (mut fixture, key) = with_fenced_compaction();
         let mut votes = take_gc_messages(&mut fixture);
         assert!(
             votes

@@ -22,7 +22,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{VersionSet, digest},
     },
-    replica::{Caller, CorruptionId, JobResult, FoldVote, GcRequest, LocalRecord, Job},
+    replica::{Caller, CorruptionId, JobResult, CompactionVote, GcRequest, LocalRecord, Job},
     runtime::context::Cx,
     storage::{RecordKey, identity::lifecycle::Lifecycle},
 };
@@ -166,17 +166,17 @@ impl GcVoter {
         let jobs = candidates.into_iter().map(|candidate| {
             let record_key = candidate.record_key;
             let job = match candidate.action {
-                GcAction::Fold(base) if commits => Job::Fold(base),
-                GcAction::Fold(base) => Job::VoteOnFold(Box::new(FoldVote {
+                GcAction::CompactCounter(base) if commits => Job::CompactCounter(base),
+                GcAction::CompactCounter(base) => Job::VoteOnCompaction(Box::new(CompactionVote {
                     base: *base,
-                    part: candidate.digest,
+                    part_hash: candidate.digest,
                     is_first_vote: is_first,
                 })),
-                GcAction::Collect | GcAction::Compact if commits => Job::Gc(GcRequest {
+                GcAction::Collect | GcAction::PruneVector if commits => Job::Gc(GcRequest {
                     digest: candidate.digest,
                     deletes: candidate.action == GcAction::Collect,
                 }),
-                GcAction::Collect | GcAction::Compact => Job::Read,
+                GcAction::Collect | GcAction::PruneVector => Job::Read,
             };
             (record_key, job)
         });
@@ -309,8 +309,8 @@ fn agrees_to_collect(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candida
             version_set.is_all_tombstones()
                 && is_past_tombstone_age(cx, version_set.modified_at_ms())
         }
-        GcAction::Compact => true,
-        GcAction::Fold(_) => false,
+        GcAction::PruneVector => true,
+        GcAction::CompactCounter(_) => false,
     };
     let epoch = cx.cluster.ring.epoch().get();
     !stored.record.has_pending_promise()

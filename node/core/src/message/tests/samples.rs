@@ -30,7 +30,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, Dot, HlcTimestamp, VersionVector,
-            counter::{Base, WindowEnd},
+            counter::{CompactedBase, WindowEnd},
             strong::Round,
         },
     },
@@ -251,15 +251,15 @@ fn wide_leaves_and_compaction() -> Vec<Message> {
         },
         TreeMessage::Chunks { hashes: vec![6] },
     ];
-    let base = Base {
+    let base = CompactedBase {
         sums: [(WindowEnd(9), -3)].into(),
         upto_ms: 8,
-        ..Base::default()
+        ..CompactedBase::default()
     };
     let candidates = vec![Candidate {
         record_key: record_key(),
         digest: 6,
-        action: GcAction::Fold(Box::new(base)),
+        action: GcAction::CompactCounter(Box::new(base)),
     }];
     let body = GcMessage::Vote {
         epoch,
@@ -551,7 +551,7 @@ fn gc() -> Vec<Message> {
             is_second_vote: false,
             epoch,
             slot,
-            candidates: vec![candidate(GcAction::Collect), candidate(GcAction::Compact)],
+            candidates: vec![candidate(GcAction::Collect), candidate(GcAction::PruneVector)],
         },
         GcMessage::Voted {
             readiness: GcReadiness::Ready,

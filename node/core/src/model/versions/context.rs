@@ -16,7 +16,7 @@ use super::{
     codec::{self, Malformed, Reader},
     dot::OpId,
     mode::{
-        counter::state::{FoldRound, CounterContext, ShardTotal},
+        counter::state::{CompactionRound, CounterContext, ShardTotal},
         document::field_hashes::FieldHashes,
     },
     timestamp::HlcTimestamp,
@@ -139,7 +139,7 @@ impl ContextKey {
             out.put_u64_le(timestamp.get());
         }
         if let Some(counter) = &context.counter {
-            for round in [counter.voted, counter.base] {
+            for round in [counter.voted_round, counter.base_round] {
                 out.put_u64_le(round.epoch);
                 out.put_u64_le(round.number);
             }
@@ -247,7 +247,7 @@ fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<Count
     let mut round = || {
         let epoch = u64::from_le_bytes(reader.array()?);
         let number = u64::from_le_bytes(reader.array()?);
-        Ok(FoldRound { epoch, number })
+        Ok(CompactionRound { epoch, number })
     };
     let voted = round()?;
     let base = round()?;
@@ -258,8 +258,8 @@ fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<Count
     });
     Ok(CounterContext {
         shards: shards.collect::<Result<_, _>>()?,
-        voted,
-        base,
+        voted_round: voted,
+        base_round: base,
     })
 }
 

@@ -178,7 +178,7 @@ impl VersionSet {
                 .retired_actors()
                 .filter(|actor| !is_live(actor))
                 .collect(),
-            RecordCompaction::Fold(_) => Vec::new(),
+            RecordCompaction::CompactCounter(_) => Vec::new(),
         }
     }
 }

@@ -523,10 +523,10 @@ impl ReadOp {
             .filter(|seen| !seen.is_empty())?
             .clone();
         let mut found = VersionVector::new();
-        let mut is_folded = false;
+        let mut is_compacted = false;
         for outline in self.fetched_version_sets() {
             found.join(outline.version_vector());
-            is_folded |= outline.rules().may_have_dropped_nodes();
+            is_compacted |= outline.rules().may_have_dropped_nodes();
         }
         if found.dominates(&seen) {
             return None;
@@ -542,7 +542,7 @@ impl ReadOp {
             return Some(self.wait());
         }
         let is_covered = |(actor, n): (Actor, u64)| {
-            let is_gone = is_folded && found.get(actor) == 0 || actor.is_synthetic();
+            let is_gone = is_compacted && found.get(actor) == 0 || actor.is_synthetic();
             n <= found.get(actor) || actor.epoch < found.newest_entry_of(actor.uuid).0 || is_gone
         };
         let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));

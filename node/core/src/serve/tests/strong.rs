@@ -287,7 +287,7 @@ fn a_state_from_a_later_epoch_is_not_collected() {
     let candidate = Candidate {
         record_key: record_key.clone(),
         digest: digest(&decode(&fixture, &key, &value)),
-        action: GcAction::Compact,
+        action: GcAction::PruneVector,
     };
     let table = Table::Objects;
     let key = record_key.store_key();

@@ -15,7 +15,7 @@ use quorate_ring::NodeUuid;
 use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{Base, Counter, IncrementCopies, WindowEnd, FoldRound, Increment, RecentIncrement, Shard, ShardTotal},
+    counter::{CompactedBase, Counter, IncrementCopies, WindowEnd, CompactionRound, Increment, RecentIncrement, Shard, ShardTotal},
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
@@ -53,7 +53,7 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
     put_count(out, base.actors.len());
     base.actors.iter().for_each(|actor| put_actor(out, *actor));
     put_varint(out, base.upto_ms);
-    for round in [base.round, counter.voted, counter.base_deleted] {
+    for round in [base.round, counter.voted_round, counter.base_deleted] {
         put_varint(out, round.epoch);
         put_varint(out, round.number);
     }
@@ -82,14 +82,14 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
     Ok(Counter {
         shards: shards.into_iter().collect(),
         duplicates: duplicates.into_iter().collect(),
-        base: Base {
-            round: read_fold_round(reader)?,
+        base: CompactedBase {
+            round: read_compaction_round(reader)?,
             sums: sums.into_iter().collect(),
             actors,
             upto_ms,
         },
-        voted: read_fold_round(reader)?,
-        base_deleted: read_fold_round(reader)?,
+        voted_round: read_compaction_round(reader)?,
+        base_deleted: read_compaction_round(reader)?,
         deleted_ms: reader.varint()?,
         expired_until: read_window_end(reader)?,
     })
@@ -203,8 +203,8 @@ fn read_increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
     Ok(Increment { op, amount })
 }
 
-fn read_fold_round(reader: &mut Reader<'_>) -> Result<FoldRound, Malformed> {
+fn read_compaction_round(reader: &mut Reader<'_>) -> Result<CompactionRound, Malformed> {
     let epoch = reader.varint()?;
     let number = reader.varint()?;
-    Ok(FoldRound { epoch, number })
+    Ok(CompactionRound { epoch, number })
 }

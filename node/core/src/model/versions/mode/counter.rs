@@ -9,7 +9,7 @@
 //! The version expires with the counter's last window. Its value changes when an earlier window ends, so
 //! whoever shows it to a client takes it from [`VersionSet::visible_at`].
 
-mod fold;
+mod compaction;
 pub(in crate::model::versions) mod state;
 #[cfg(test)]
 mod tests;
@@ -21,7 +21,7 @@ use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
     state::{
-        AckState, Base, Counter, CounterRejection, DUPLICATES_MAX, IncrementCopies, WindowEnd, FoldRound,
+        AckState, CompactedBase, Counter, CounterRejection, DUPLICATES_MAX, IncrementCopies, WindowEnd, CompactionRound,
         Increment, RecentIncrement, CounterContext, Shard, ShardTotal, WindowSums,
     },
     expiry::WindowLifetime,
@@ -171,7 +171,7 @@ impl RecordRules for Counter {
     }
 
     fn compaction(&self) -> RecordCompaction<'_> {
-        RecordCompaction::Fold(self)
+        RecordCompaction::CompactCounter(self)
     }
 
     fn may_have_dropped_nodes(&self) -> bool {

@@ -171,7 +171,7 @@ pub(crate) enum RecordCompaction<'a> {
     /// idle.
     PruneVector,
     /// It folds the old shards of this counter, which may be busy meanwhile.
-    Fold(&'a Counter),
+    CompactCounter(&'a Counter),
 }
 
 /// What a mode says about one record. `self` is the mode's own state within `set`.

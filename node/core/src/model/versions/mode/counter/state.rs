@@ -5,7 +5,7 @@
 //! | [`Shard`] of an actor | its count of dots `n`, total, [`WindowEnd`] and last increments | higher `n` |
 //! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
-//! | [`Base`] | for each end, the sum of the shards and duplicates that were folded | higher round |
+//! | [`CompactedBase`] | for each end, the sum of the shards and duplicates that were folded | higher round |
 //! | `voted`, `base_deleted`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
 //! ```text
@@ -62,9 +62,9 @@ pub type WindowSums = BTreeMap<WindowEnd, i64>;
 
 /// The sum of all that was folded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
+pub struct CompactedBase {
     /// The round of the last fold; zero if there was none.
-    pub round: FoldRound,
+    pub round: CompactionRound,
     /// The sums. Empty if every folded increment was deleted or had expired.
     pub sums: WindowSums,
     /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
@@ -76,7 +76,7 @@ pub struct Base {
 
 /// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct FoldRound {
+pub struct CompactionRound {
     /// The epoch of the ring.
     pub epoch: u64,
     /// A number that the initiator has reserved on its disk.
@@ -225,9 +225,9 @@ pub struct CounterContext {
     /// The state of each shard, ascending by actor.
     pub shards: Vec<(Actor, ShardTotal)>,
     /// The last round of folding that was voted on.
-    pub voted: FoldRound,
+    pub voted_round: CompactionRound,
     /// The round of the base.
-    pub base: FoldRound,
+    pub base_round: CompactionRound,
 }
 
 /// What the coordinator knows of the answer to one of its increments.
@@ -268,11 +268,11 @@ pub struct Counter {
     /// The increments that were, or may be, applied twice. All are newer than the base.
     pub duplicates: BTreeMap<Increment, IncrementCopies>,
     /// What was folded.
-    pub base: Base,
+    pub base: CompactedBase,
     /// The last round of folding on which an owner has voted.
-    pub voted: FoldRound,
+    pub voted_round: CompactionRound,
     /// The bases of the rounds up to this one are deleted.
-    pub base_deleted: FoldRound,
+    pub base_deleted: CompactionRound,
     /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
     /// The latest end that a node has seen pass.
@@ -341,7 +341,7 @@ impl Counter {
         self.record_duplicates(&added);
         self.duplicates
             .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
-        self.voted = self.voted.max(other.voted);
+        self.voted_round = self.voted_round.max(other.voted_round);
         self.base_deleted = self.base_deleted.max(other.base_deleted);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
         self.expired_until = self.expired_until.max(other.expired_until);
@@ -466,8 +466,8 @@ impl Counter {
         let shards = self.shards.iter();
         CounterContext {
             shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
-            voted: self.voted,
-            base: self.base.round,
+            voted_round: self.voted_round,
+            base_round: self.base.round,
         }
     }
 
@@ -477,15 +477,15 @@ impl Counter {
     ///
     /// If this state lacks some of them, or they may have been folded with others since.
     pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRejection> {
-        if seen.voted < self.voted {
+        if seen.voted_round < self.voted_round {
             return Err(CounterRejection::OutdatedContext);
         }
         let holds = |(actor, tally): &(Actor, ShardTotal)| {
             let shard = self.shards.get(actor);
             self.base.actors.contains(actor) || shard.is_some_and(|shard| tally.n <= shard.current.n)
         };
-        let covers = seen.voted == self.voted
-            && seen.base <= self.base.round
+        let covers = seen.voted_round == self.voted_round
+            && seen.base_round <= self.base.round
             && seen.shards.iter().all(holds);
         if !covers {
             return Err(CounterRejection::BehindContext);
@@ -501,6 +501,6 @@ impl Counter {
             }
         }
         // A reader who saw the vote saw all that its round folds, even before the commit.
-        self.base_deleted = self.base_deleted.max(seen.voted);
+        self.base_deleted = self.base_deleted.max(seen.voted_round);
     }
 }

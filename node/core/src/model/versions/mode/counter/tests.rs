@@ -65,7 +65,7 @@ struct CounterModel {
     message: ModelReplica,
     context: ModelReplica,
     /// The folds that the owners have agreed on.
-    agreed_bases: Vec<Base>,
+    agreed_bases: Vec<CompactedBase>,
     /// Operation k is sent at time k. Those up to `last_retired_op` arrive no more.
     sent_ops: BTreeMap<u32, bool>,
     last_retired_op: u32,
@@ -156,7 +156,7 @@ impl CounterModel {
             "restart" => self.restart(node(1)),
             "damage" => self.nodes[node(1)].1.lose_record(),
             "age" => self.last_retired_op = self.sent_ops.keys().last().copied().unwrap_or(0),
-            "fold" => _ = self.fold(),
+            "fold" => _ = self.compact(),
             "commit" => self.commit(node(1)),
             "collect" => self.nodes[..OWNERS]
                 .iter_mut()
@@ -283,10 +283,10 @@ impl CounterModel {
     }
 
     /// Runs a round up to the decision, with no other step in between. The tests of `gc` cover its messages.
-    fn fold(&mut self) -> Option<()> {
+    fn compact(&mut self) -> Option<()> {
         let directories: Vec<_> = (0..OWNERS).map(uuid).collect();
         let first = self.nodes[0].1.counter();
-        let mut base = first.propose(&directories, self.last_retired_op.into())?;
+        let mut base = first.propose_compaction(&directories, self.last_retired_op.into())?;
         base.round.number = self.nodes[0].0.allocate_epoch().ok()?;
         for (dot_allocator, replica) in &mut self.nodes[..OWNERS] {
             let mut counter = replica.counter();
@@ -294,9 +294,9 @@ impl CounterModel {
                 .newest_actor_of(dot_allocator.uuid())
                 .is_some_and(|own| base.actors.contains(&own));
             counter
-                .part(&base)
-                .filter(|part| Some(*part) == first.part(&base) && !is_counting)?;
-            counter.voted = base.round;
+                .compacted_part_hash(&base)
+                .filter(|part| Some(*part) == first.compacted_part_hash(&base) && !is_counting)?;
+            counter.voted_round = base.round;
             replica.store(counter);
         }
         self.nodes[OWNERS..]
@@ -316,7 +316,7 @@ impl CounterModel {
         if self
             .agreed_bases
             .last()
-            .is_some_and(|base| counter.commit(base.clone()))
+            .is_some_and(|base| counter.commit_compaction(base.clone()))
         {
             replica.store(counter);
         }

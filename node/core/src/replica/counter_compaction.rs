@@ -3,29 +3,29 @@
 use super::{
     Replica,
     local_record::encode_record,
-    job::{ActiveKey, Caller, FoldVote, Rejection, JobWait},
+    job::{ActiveKey, Caller, CompactionVote, Rejection, JobWait},
     location::Location,
 };
 use crate::model::versions::{
     VersionSet,
-    counter::{Base, Counter},
+    counter::{CompactedBase, Counter},
 };
 
 impl Replica {
     /// Returns a number for a round of folding that this data directory has never used, and that is higher
     /// than all that it has. `None` if there is none now.
-    pub(crate) fn next_fold_number(&mut self) -> Option<u64> {
+    pub(crate) fn next_compaction_number(&mut self) -> Option<u64> {
         let is_own = self.dot_allocator.uuid() == self.identity.uuid;
         is_own.then(|| self.dot_allocator.allocate_epoch().ok())?
     }
 
     /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
-    pub(super) fn vote_on_fold(
+    pub(super) fn vote_on_compaction(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        vote: &FoldVote,
+        vote: &CompactionVote,
     ) -> JobWait {
         let base = &vote.base;
         let uuid = self.dot_allocator.uuid();
@@ -34,22 +34,22 @@ impl Replica {
                 .newest_actor_of(uuid)
                 .is_some_and(|own| base.actors.contains(&own));
             let is_in_turn =
-                counter.voted == base.round || counter.voted < base.round && vote.is_first_vote;
-            let agrees = is_in_turn && !is_counting && counter.part(base) == Some(vote.part);
-            counter.voted = base.round;
+                counter.voted_round == base.round || counter.voted_round < base.round && vote.is_first_vote;
+            let agrees = is_in_turn && !is_counting && counter.compacted_part_hash(base) == Some(vote.part_hash);
+            counter.voted_round = base.round;
             agrees
         })
     }
 
     /// Commits a fold. The counter may have changed since the votes, but not its folded part.
-    pub(super) fn commit_fold(
+    pub(super) fn commit_compaction(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        base: Base,
+        base: CompactedBase,
     ) -> JobWait {
-        self.update_intact_counter(entry, location, caller, |counter| counter.commit(base))
+        self.update_intact_counter(entry, location, caller, |counter| counter.commit_compaction(base))
     }
 
     /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.

@@ -6,17 +6,17 @@
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state::{Base, Counter, IncrementCopies, FoldRound, Increment, Shard};
+use super::state::{CompactedBase, Counter, IncrementCopies, CompactionRound, Increment, Shard};
 use crate::model::versions::dot::Actor;
 
 impl Counter {
     /// True if there may be something to fold, once it is old enough.
-    pub(crate) fn may_fold(&self) -> bool {
+    pub(crate) fn may_compact(&self) -> bool {
         self.shards.len() > 1 || !self.duplicates.is_empty()
     }
 
-    /// True if [`propose`](Self::propose) will find something to fold for these `owners`, once it is old.
-    pub(crate) fn has_closed_part(&self, owners: &[NodeUuid]) -> bool {
+    /// True if [`propose_compaction`](Self::propose_compaction) will find something to fold for these `owners`, once it is old.
+    pub(crate) fn has_compactable_part(&self, owners: &[NodeUuid]) -> bool {
         // Each owner keeps its newest shard open.
         let open = owners.iter().filter_map(|owner| self.newest_actor_of(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
@@ -34,20 +34,20 @@ impl Counter {
     /// Returns the base that would fold all that is not newer than `upto_ms`, without its round. `owners`
     /// are the data directories of the key's owners. `None` if there is nothing to fold.
     #[must_use]
-    pub fn propose(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<Base> {
+    pub fn propose_compaction(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<CompactedBase> {
         let upto_ms = upto_ms.max(self.base.upto_ms);
         let is_open = |actor: Actor| {
             owners.contains(&actor.uuid) && self.newest_actor_of(actor.uuid) == Some(actor)
         };
         let mut actors: Vec<Actor> = self.shards.keys().copied().collect();
         actors.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
-        let mut base = Base {
+        let mut base = CompactedBase {
             actors,
             upto_ms,
-            ..Base::default()
+            ..CompactedBase::default()
         };
-        base.sums = self.sums_by_window(self.folded_shards(&base), self.folded_duplicates(&base));
-        let is_new = !base.actors.is_empty() || self.folded_duplicates(&base).next().is_some();
+        base.sums = self.sums_by_window(self.compacted_shards(&base), self.compacted_duplicates(&base));
+        let is_new = !base.actors.is_empty() || self.compacted_duplicates(&base).next().is_some();
         is_new.then_some(base)
     }
 
@@ -62,13 +62,13 @@ impl Counter {
             && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
     }
 
-    fn folded_shards<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = &'a Shard> {
+    fn compacted_shards<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
         base.actors.iter().filter_map(|actor| self.shards.get(actor))
     }
 
-    fn folded_duplicates<'a>(
+    fn compacted_duplicates<'a>(
         &'a self,
-        base: &'a Base,
+        base: &'a CompactedBase,
     ) -> impl Iterator<Item = (&'a Increment, &'a IncrementCopies)> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
@@ -76,24 +76,24 @@ impl Counter {
 
     /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
     #[must_use]
-    pub fn part(&self, base: &Base) -> Option<u128> {
+    pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums = self.sums_by_window(self.folded_shards(base), self.folded_duplicates(base));
+        let sums = self.sums_by_window(self.compacted_shards(base), self.compacted_duplicates(base));
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
         hash_round(&mut hash, self.base.round);
-        self.folded_shards(base)
+        self.compacted_shards(base)
             .for_each(|shard| hash_shard(&mut hash, shard));
-        self.folded_duplicates(base)
+        self.compacted_duplicates(base)
             .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
         Some(hash.digest128())
     }
 
     /// Takes over the base that the owners have agreed on, if this state's last vote was for it.
-    pub fn commit(&mut self, base: Base) -> bool {
-        let is_promised = self.voted == base.round;
+    pub fn commit_compaction(&mut self, base: CompactedBase) -> bool {
+        let is_promised = self.voted_round == base.round;
         if is_promised {
             self.merge(&Self {
                 base,
@@ -114,7 +114,7 @@ impl Counter {
         self.duplicates
             .iter()
             .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
-        for round in [self.base.round, self.voted, self.base_deleted] {
+        for round in [self.base.round, self.voted_round, self.base_deleted] {
             hash_round(&mut hash, round);
         }
         hash.update(&self.deleted_ms.to_le_bytes());
@@ -123,7 +123,7 @@ impl Counter {
     }
 }
 
-fn hash_round(hash: &mut Xxh3, round: FoldRound) {
+fn hash_round(hash: &mut Xxh3, round: CompactionRound) {
     hash.update(&round.epoch.to_le_bytes());
     hash.update(&round.number.to_le_bytes());
 }
