@@ -109,7 +109,7 @@ fn list(cluster: &mut TestCluster, cursor: Bytes, limit: u32) -> KeysReply {
     page
 }
 
-fn with_old_contents(seed: u64, spare: usize, n: u8) -> TestCluster {
+fn with_old_generation(seed: u64, spare: usize, n: u8) -> TestCluster {
     let mut cluster = with_long_timeouts(seed, spare);
     let options = BucketOptions {
         n: Some(n),
@@ -144,7 +144,7 @@ fn cut_last_node(cluster: &mut TestCluster, cut: bool) {
 
 #[test]
 fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
-    let cluster = &mut with_old_contents(6_100, 0, 3);
+    let cluster = &mut with_old_generation(6_100, 0, 3);
     let context = get(cluster, 0, "b", "a").unwrap().context;
     let load = begin(cluster, "new");
     assert!(load.confirmed);
@@ -180,7 +180,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
 
 #[test]
 fn a_listing_goes_on_in_the_contents_in_which_it_began() {
-    let cluster = &mut with_old_contents(6_101, 0, 3);
+    let cluster = &mut with_old_generation(6_101, 0, 3);
     let first = list(cluster, Bytes::new(), 2);
     let empty = begin(cluster, "empty");
     change(cluster, LoadChange::Swap(empty.ticket)).unwrap();
@@ -190,7 +190,7 @@ fn a_listing_goes_on_in_the_contents_in_which_it_began() {
 
 #[test]
 fn a_write_behind_a_partition_outlives_two_swaps() {
-    let mut cluster = with_old_contents(6_102, 0, 5);
+    let mut cluster = with_old_generation(6_102, 0, 5);
     cut_last_node(&mut cluster, true);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let late = WriteRequest {
@@ -212,7 +212,7 @@ fn a_write_behind_a_partition_outlives_two_swaps() {
 
 #[test]
 fn a_load_reaches_every_read_quorum() {
-    let cluster = &mut with_old_contents(6_103, 0, 5);
+    let cluster = &mut with_old_generation(6_103, 0, 5);
     let options = BucketOptions {
         r: Some(1),
         ..BucketOptions::default()
@@ -233,7 +233,7 @@ fn put_guarded(cluster: &mut TestCluster, bucket: &str, guard: WriteGuard) -> Re
 
 #[test]
 fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
-    let cluster = &mut with_old_contents(6_120, 0, 3);
+    let cluster = &mut with_old_generation(6_120, 0, 3);
     let show = cluster.start_bucket(0, BucketRequest::Show { name: "b".into() });
     let old = WriteGuard::BucketId(cluster.await_bucket(show).unwrap().id.unwrap());
     put_guarded(cluster, "b", old).unwrap();
@@ -260,7 +260,7 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
 
 #[test]
 fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
-    let cluster = &mut with_old_contents(6_121, 0, 3);
+    let cluster = &mut with_old_generation(6_121, 0, 3);
     let begin = BucketChange::Load(LoadChange::Begin {
         source: "one".into(),
         lease_ms: 20_000,
@@ -281,7 +281,7 @@ fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
 
 #[test]
 fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
-    let cluster = &mut with_old_contents(6_104, 0, 3);
+    let cluster = &mut with_old_generation(6_104, 0, 3);
     let [first, again, other] = ["one", "one", "two"].map(|source| begin(cluster, source));
     assert_eq!(first.contents, again.contents);
     assert_ne!(first.contents, other.contents);
@@ -299,7 +299,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
-    let mut cluster = with_old_contents(6_105, 0, 3);
+    let mut cluster = with_old_generation(6_105, 0, 3);
     let load = begin(&mut cluster, "new");
     fill_load(&mut cluster, &load, "new").unwrap();
     for _ in 0..2 {
@@ -314,7 +314,7 @@ fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
 
 #[test]
 fn hidden_contents_move_with_the_ring() {
-    let mut cluster = with_old_contents(6_106, 2, 1);
+    let mut cluster = with_old_generation(6_106, 2, 1);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let load = begin(&mut cluster, "second");
     fill_load(&mut cluster, &load, "second").unwrap();
@@ -333,7 +333,7 @@ fn hidden_contents_move_with_the_ring() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
     for end in ["abandon", "cancel", "swap"] {
-        let mut cluster = with_old_contents(6_107, 1, 3);
+        let mut cluster = with_old_generation(6_107, 1, 3);
         let load = begin(&mut cluster, "new");
         fill_load(&mut cluster, &load, "new").unwrap();
         let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
@@ -368,7 +368,7 @@ fn an_abandoned_load_gives_its_space_back_after_all_nodes_have_crashed() {
         let disks = cluster.world.processes.iter().map(|process| &process.disk);
         disks.map(|disk| disk.keys(Table::Objects).len()).sum()
     };
-    let mut cluster = with_old_contents(6_108, 0, 3);
+    let mut cluster = with_old_generation(6_108, 0, 3);
     let load = begin(&mut cluster, "new");
     fill_load(&mut cluster, &load, "new").unwrap();
     cluster.wait(1_000);

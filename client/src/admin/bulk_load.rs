@@ -106,8 +106,8 @@ impl Admin {
     }
 
     /// Deletes kept contents of a bucket for good, with any late writes.
-    pub async fn free_contents(&self, bucket: &str, contents: &str) -> Result<BucketInfo> {
-        self.change_loads(bucket, LoadChange::Free(contents.to_owned()), Idempotency::AtMostOnce)
+    pub async fn free_contents(&self, bucket: &str, generation: &str) -> Result<BucketInfo> {
+        self.change_loads(bucket, LoadChange::Free(generation.to_owned()), Idempotency::AtMostOnce)
             .await
     }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
+        BulkLoad, BulkLoads, KeptContents, LoadChange, generation_name, split_generation_name,
     },
     version::is_zero,
 };
@@ -260,8 +260,8 @@ impl BucketInfo {
     pub fn pinned(&self) -> Self {
         let id = self
             .id
-            .filter(|_| split_contents_name(&self.name).is_none());
-        let name = id.map_or_else(|| self.name.clone(), |id| contents_name(&self.name, id));
+            .filter(|_| split_generation_name(&self.name).is_none());
+        let name = id.map_or_else(|| self.name.clone(), |id| generation_name(&self.name, id));
         Self {
             name,
             ..self.clone()

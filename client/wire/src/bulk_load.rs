@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 /// Returns the name of a bucket's contents with this id. Requests take it in place of the bucket's name.
 #[must_use]
-pub fn contents_name(bucket: &str, id: u64) -> String {
+pub fn generation_name(bucket: &str, id: u64) -> String {
     format!("{bucket}@{id:x}")
 }
 
 /// Returns the bucket and the id in the name of contents. `None` for any other name.
 #[must_use]
-pub fn split_contents_name(name: &str) -> Option<(&str, u64)> {
+pub fn split_generation_name(name: &str) -> Option<(&str, u64)> {
     let (bucket, id) = name.split_once('@').filter(|(_, id)| id.len() <= 16)?;
     Some((bucket, u64::from_str_radix(id, 16).ok()?))
 }

@@ -44,7 +44,7 @@ const TTL_MS: u64 = 36_000_000;
 
 /// What a backup holds for one key.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Contents {
+struct KeyBackup {
     /// Each value with its expiry time, in ascending order.
     values: Vec<(Value, Option<u64>)>,
     conflicts: Conflicts,
@@ -54,9 +54,9 @@ struct Contents {
 struct RestoredKey {
     mode: Mode,
     is_large: bool,
-    contents: Contents,
+    expected: KeyBackup,
     /// The result of the last write while its outcome is unknown. It is `None` for a write that must fail.
-    pending: Option<Contents>,
+    pending: Option<KeyBackup>,
     /// The context of the last read, and that of a read before the last change.
     context: Option<Bytes>,
     outdated_context: Option<Bytes>,
@@ -81,17 +81,17 @@ pub(crate) struct RestoreClient {
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
 
-impl Contents {
+impl KeyBackup {
     fn of(got: &GetReply) -> Self {
-        let mut contents = Self::default();
+        let mut backup = Self::default();
         for version in &got.siblings {
             let text = version.value.as_deref().unwrap_or_default();
             let value = serde_json::from_slice(text).unwrap_or_default();
-            contents.values.push((value, version.expires_at_ms));
-            contents.conflicts.extend(version.conflicts.clone());
+            backup.values.push((value, version.expires_at_ms));
+            backup.conflicts.extend(version.conflicts.clone());
         }
-        contents.values.sort_by_key(|(value, _)| value.as_u64());
-        contents
+        backup.values.sort_by_key(|(value, _)| value.as_u64());
+        backup
     }
 
     /// Turns `write` into the restore of these contents.
@@ -122,7 +122,7 @@ impl RestoredKey {
         Self {
             mode,
             is_large,
-            contents: Contents::default(),
+            expected: KeyBackup::default(),
             pending: None,
             context: None,
             outdated_context: None,
@@ -142,11 +142,11 @@ impl RestoredKey {
     }
 
     /// Draws a backup whose values differ from those of all earlier writes.
-    fn random_backup(&self, rng: &mut Rng, now_ms: u64) -> Contents {
+    fn random_backup(&self, rng: &mut Rng, now_ms: u64) -> KeyBackup {
         let first = 100 * self.writes;
         let others = first + 1..=first + rng.below(4);
         let mut expiry = || rng.chance(300_000).then_some(now_ms + TTL_MS);
-        let mut backup = Contents::default();
+        let mut backup = KeyBackup::default();
         if self.is_large {
             let fields = (0..LARGE_DOCUMENT_FIELDS).map(|field| (field.to_string(), first));
             backup.values.push((fields.collect(), None));
@@ -175,7 +175,7 @@ impl RestoredKey {
         self.writes += 1;
         self.is_verified = false;
         write.context.clone_from(&self.context);
-        let choice = (!self.contents.values.is_empty()).then(|| rng.below(5));
+        let choice = (!self.expected.values.is_empty()).then(|| rng.below(5));
         if choice == Some(0) {
             return invalid_write(rng, self.mode, write);
         }
@@ -187,7 +187,7 @@ impl RestoredKey {
             let backup = self.random_backup(rng, now_ms);
             return self.pending.insert(backup).restore(write, now_ms);
         };
-        let merged = self.pending.insert(self.contents.clone());
+        let merged = self.pending.insert(self.expected.clone());
         // With this many fields, two edits often change the same group of hashes.
         for field in (0..LARGE_DOCUMENT_FIELDS).filter(|field| field % 10 == self.writes) {
             document[field.to_string()] = json!(self.writes);
@@ -202,7 +202,7 @@ impl RestoredKey {
     }
 
     fn check_read(&mut self, got: &GetReply) -> Result<(), String> {
-        let found = Contents::of(got);
+        let found = KeyBackup::of(got);
         self.is_verified = true;
         self.context.clone_from(&got.context);
         if self.is_large && self.first_read.is_none() {
@@ -211,14 +211,14 @@ impl RestoredKey {
                 .first()
                 .map(|(value, _)| (value.clone(), got.context.clone()));
         }
-        if found == self.contents || self.pending.as_ref() == Some(&found) {
+        if found == self.expected || self.pending.as_ref() == Some(&found) {
             return Ok(());
         }
         Err(format!("a read returned {found:?}"))
     }
 
     fn check_acknowledged(&mut self, request: &Request) -> Result<(), String> {
-        self.contents = self
+        self.expected = self
             .pending
             .take()
             .ok_or_else(|| format!("{request:?} had to be rejected"))?;

@@ -81,10 +81,10 @@ impl SwapClients {
 
     /// Returns a key that the load has yet to write, with the name of its contents.
     fn next_missing_key(&self) -> Option<(String, &'static str)> {
-        let contents = &self.load.as_ref()?.contents;
+        let generation = &self.load.as_ref()?.contents;
         let is_missing =
-            |key: &&'static str| !self.loaded.contains(&(contents.clone(), Bytes::from(*key)));
-        Some((contents.clone(), KEYS.into_iter().find(is_missing)?))
+            |key: &&'static str| !self.loaded.contains(&(generation.clone(), Bytes::from(*key)));
+        Some((generation.clone(), KEYS.into_iter().find(is_missing)?))
     }
 
     fn random_change(&mut self) -> BucketChange {
@@ -153,7 +153,7 @@ impl World {
                 clients.oracle.rollbacks.record_request(&change);
                 change.for_bucket(BUCKET).with_timeout(TIMEOUT_MS)
             }
-            (0..=2, Some((contents, key))) => self.put_for_swaps(contents, key),
+            (0..=2, Some((generation, key))) => self.put_for_swaps(generation, key),
             (3, _) => self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY),
             (4, _) => Request::Keys(KeysRequest {
                 bucket: BUCKET.to_owned(),

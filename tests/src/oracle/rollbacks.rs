@@ -11,7 +11,7 @@ use quorate_wire::{
     bulk_load::{KeptContents, LoadChange},
 };
 
-use super::{Violation, CheckResult, swaps::served};
+use super::{Violation, CheckResult, swaps::served_generation};
 
 const GUARANTEE: &str = "rollback";
 
@@ -38,12 +38,12 @@ pub(crate) struct RollbackOracle {
 }
 
 impl BucketState {
-    fn retained(&self, contents: &str) -> Option<&KeptContents> {
+    fn retained(&self, generation: &str) -> Option<&KeptContents> {
         self.bucket
             .info
             .kept()
             .iter()
-            .find(|kept| kept.contents == contents)
+            .find(|kept| kept.contents == generation)
     }
 
     /// Returns the contents to which a rollback with this argument leads. `None` if it must be rejected.
@@ -58,7 +58,7 @@ impl BucketState {
 
     /// Completes this state from the one `before` it, or says why it cannot follow that one.
     fn check_transition(&mut self, before: &Self, freed: &BTreeSet<String>) -> Result<(), &'static str> {
-        let (old, new) = (served(&before.bucket), served(&self.bucket));
+        let (old, new) = (served_generation(&before.bucket), served_generation(&self.bucket));
         let swapped = before
             .bucket
             .info
@@ -150,9 +150,9 @@ impl RollbackOracle {
         {
             return Err(violation("nobody has requested this rollback"));
         }
-        let contents = served(bucket);
+        let generation = served_generation(bucket);
         let is_wrong = |kept: &KeptContents| {
-            kept.contents == contents
+            kept.contents == generation
                 || kept.previous != (state.previous.as_ref() == Some(&kept.contents))
         };
         if bucket.info.kept().iter().any(is_wrong) {
@@ -162,8 +162,8 @@ impl RollbackOracle {
             if *self
                 .indexes
                 .entry(index.id)
-                .or_insert_with(|| contents.clone())
-                != contents
+                .or_insert_with(|| generation.clone())
+                != generation
             {
                 return Err(violation("the index belongs to other contents"));
             }
@@ -204,7 +204,7 @@ impl RollbackOracle {
                 since(known).any(|state| state.target(to.as_ref()).is_none())
             }
             (LoadChange::Swap(ticket), Response::Bucket(_)) => {
-                since(known).any(|state| self.loads.get(ticket) == Some(&served(&state.bucket)))
+                since(known).any(|state| self.loads.get(ticket) == Some(&served_generation(&state.bucket)))
             }
             _ => true,
         };

@@ -15,7 +15,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
     BucketInfo, ErrorCode, KeyItem, Limit, Mode, Request, Response,
-    bulk_load::{KeptContents, contents_name},
+    bulk_load::{KeptContents, generation_name},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -48,26 +48,26 @@ pub(crate) struct Swaps {
     has_written: bool,
 }
 
-pub(super) fn served(bucket: &Bucket) -> String {
-    contents_name(BUCKET, bucket.id.0)
+pub(super) fn served_generation(bucket: &Bucket) -> String {
+    generation_name(BUCKET, bucket.id.0)
 }
 
 /// Returns the number that a load of these contents writes to its keys.
-fn marker_value(contents: &str) -> u64 {
-    1 + (xxh3_64(contents.as_bytes()) >> 32)
+fn marker_value(generation: &str) -> u64 {
+    1 + (xxh3_64(generation.as_bytes()) >> 32)
 }
 
 /// True if a value was loaded into the contents that `bucket` serves. A counter adds up repeated writes.
 fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
     let json: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
     let number = json.get("mark").unwrap_or(&json).as_u64();
-    number.is_some_and(|number| number != 0 && number.is_multiple_of(marker_value(&served(bucket))))
+    number.is_some_and(|number| number != 0 && number.is_multiple_of(marker_value(&served_generation(bucket))))
 }
 
 /// True if a write to these contents would stay until an operator knows of it.
-fn keeps_writes(bucket: &Bucket, contents: &str) -> bool {
-    let is_marked = |kept: &KeptContents| kept.contents == contents && kept.may_have_late_writes;
-    (served(bucket) == contents && bucket.info.open_load().is_none_or(|load| !load.confirmed))
+fn keeps_writes(bucket: &Bucket, generation: &str) -> bool {
+    let is_marked = |kept: &KeptContents| kept.contents == generation && kept.may_have_late_writes;
+    (served_generation(bucket) == generation && bucket.info.open_load().is_none_or(|load| !load.confirmed))
         || bucket.info.kept().iter().any(is_marked)
 }
 
@@ -79,7 +79,7 @@ impl Swaps {
 
     /// True if the bucket serves or retains the contents with this id.
     pub(super) fn retains(&self, id: u64) -> bool {
-        let is_it = |kept: &KeptContents| kept.contents == contents_name(BUCKET, id);
+        let is_it = |kept: &KeptContents| kept.contents == generation_name(BUCKET, id);
         let newest = self.by_epoch.values().next_back();
         newest.is_some_and(|bucket| bucket.id.0 == id || bucket.info.kept().iter().any(is_it))
     }
@@ -89,8 +89,8 @@ impl Swaps {
     }
 
     /// Returns the value, or the increment, that identifies these contents.
-    pub(crate) fn value_for(&self, contents: &str) -> Bytes {
-        let mark = marker_value(contents);
+    pub(crate) fn value_for(&self, generation: &str) -> Bytes {
+        let mark = marker_value(generation);
         if self.has_counters() {
             mark.to_string().into()
         } else {
@@ -113,15 +113,15 @@ impl Swaps {
                 .kept()
                 .iter()
                 .filter(|kept| kept.may_have_late_writes);
-            for contents in marked
+            for generation in marked
                 .map(|kept| kept.contents.clone())
-                .chain([served(before)])
+                .chain([served_generation(before)])
             {
-                if catalogue.find(&contents).is_err() && !self.freed.contains(&contents) {
+                if catalogue.find(&generation).is_err() && !self.freed.contains(&generation) {
                     return Err(Violation::new(
                         GUARANTEE,
                         at,
-                        format!("nobody has freed {contents}"),
+                        format!("nobody has freed {generation}"),
                     ));
                 }
             }
@@ -172,12 +172,12 @@ impl Swaps {
         };
         self.since(0)
             .find(has_responded)
-            .map(served)
-            .is_some_and(|contents| {
-                self.freed.contains(&contents)
+            .map(served_generation)
+            .is_some_and(|generation| {
+                self.freed.contains(&generation)
                     || self
                         .since(epoch)
-                        .any(|bucket| keeps_writes(bucket, &contents))
+                        .any(|bucket| keeps_writes(bucket, &generation))
             })
     }
 }

@@ -9,7 +9,7 @@
 use quorate_ring::ClusterConfig;
 use quorate_wire::{
     AccessChange, AccessRules, BucketRequest, CredentialId, ErrorBody, ErrorCode, Grant,
-    MaintenanceRequest, Request, Response, RingRequest, Subject, bulk_load::split_contents_name,
+    MaintenanceRequest, Request, Response, RingRequest, Subject, bulk_load::split_generation_name,
     decode_body,
 };
 
@@ -72,11 +72,11 @@ impl<'a> Right<'a> {
     }
 
     /// Whoever reads a bucket may read all its contents. Only an administrator loads new ones.
-    fn resolve_contents(self) -> Self {
+    fn resolve_generation(self) -> Self {
         let Resource::Bucket(name) = self.resource else {
             return self;
         };
-        match split_contents_name(name) {
+        match split_generation_name(name) {
             Some((bucket, _)) if self.role == Role::Read => Self::read(bucket),
             Some(_) => Self::ADMIN,
             None => self,
@@ -175,7 +175,7 @@ impl AccessTable {
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: Right<'_>) -> bool {
-        let right = right.resolve_contents();
+        let right = right.resolve_generation();
         right.role <= principal.role
             && !self.is_revoked(principal)
             && (!principal.scoped || self.is_granted(&principal.name, right))
@@ -203,7 +203,7 @@ impl AccessTable {
         if self.allows(principal, right) {
             return Ok(());
         }
-        let right = right.resolve_contents();
+        let right = right.resolve_generation();
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {

@@ -104,7 +104,8 @@ impl Bucket {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Hidden {
     /// The id of each hidden contents, and the ids of its indexes by name.
-    contents: BTreeMap<u64, BTreeMap<String, u64>>,
+    #[serde(rename = "contents")]
+    generations: BTreeMap<u64, BTreeMap<String, u64>>,
     /// The epoch that has stopped writes, while its confirmation can still be recorded.
     #[serde(rename = "stopped_in")]
     writes_stopped_in: Option<RingEpoch>,
@@ -336,7 +337,7 @@ impl Catalogue {
         self.by_id.clear();
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
-            self.by_id.extend(entry.hidden_contents());
+            self.by_id.extend(entry.hidden_generations());
         }
         self.placements = self.by_id.values().map(|info| info.placement()).collect();
         self.needs_timestamps = self.by_id.values().any(|info| mode::of(info).uses_timestamps);
@@ -348,7 +349,7 @@ impl Catalogue {
     ///
     /// `unknown_bucket`, with the command that creates one.
     pub fn find(&self, name: &str) -> Result<Bucket, ErrorBody> {
-        self.find_contents(name)
+        self.find_generation(name)
             .unwrap_or_else(|| self.find_served(name))
     }
 
@@ -591,7 +592,7 @@ impl Catalogue {
             id,
             ..index.clone()
         });
-        self.align_hidden(author, &info);
+        self.sync_hidden_generations(author, &info);
         Ok(self.replace_bucket(info))
     }
 

@@ -160,7 +160,7 @@ pub(crate) fn dispatch_request(
         }
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
-            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+            let op = in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
                 ListingOp::start(
                     cx,
                     handle,
@@ -177,7 +177,7 @@ pub(crate) fn dispatch_request(
         Request::Query(request) => {
             let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            let op = in_contents_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+            let op = in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
                 QueryOp::start(
                     cx,
                     handle,
@@ -228,7 +228,7 @@ pub(crate) fn dispatch_request(
 
 /// Starts a page in the bucket `name`, or else in those of its hidden contents that accept the cursor. So a
 /// listing or a query ends in the contents in which it began, whatever is swapped meanwhile.
-fn in_contents_of_cursor<T>(
+fn in_generation_of_cursor<T>(
     cx: &mut Cx<'_>,
     name: &str,
     cursor: &Bytes,
@@ -237,7 +237,7 @@ fn in_contents_of_cursor<T>(
     let catalogue = &cx.cluster.catalogue;
     let mut started = start(cx, name.to_owned());
     for hidden in catalogue
-        .hidden_ids(name)
+        .hidden_generation_ids(name)
         .filter_map(|id| catalogue.name(id))
     {
         if cursor.is_empty()

@@ -232,7 +232,7 @@ fn bucket_swapped_error(
     key: &RecordKey,
     sealed: &[u8],
 ) -> Option<ErrorBody> {
-    let mut hidden = cx.cluster.catalogue.hidden_ids(&request.bucket);
+    let mut hidden = cx.cluster.catalogue.hidden_generation_ids(&request.bucket);
     hidden.find(|id| {
         decode_context(cx, &RecordKey::new(key.token, *id, key.key.clone()), sealed).is_ok()
     })?;

@@ -23,7 +23,7 @@ use quorate_redis::{
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
     Name, Request, Response, WriteGuard,
-    bulk_load::{contents_name, split_contents_name},
+    bulk_load::{generation_name, split_generation_name},
     frame::VALUE_BYTES_MAX,
 };
 use tokio::{
@@ -66,9 +66,9 @@ pub(super) struct Database {
 
 impl Database {
     /// Returns a database that reads the contents with this id, whatever is swapped meanwhile.
-    pub(super) fn pinned(&self, id: u64) -> Self {
+    pub(super) fn at_generation(&self, id: u64) -> Self {
         Self {
-            bucket: contents_name(&self.bucket, id),
+            bucket: generation_name(&self.bucket, id),
             id,
             ..*self
         }
@@ -540,11 +540,11 @@ impl KeyQueues {
         caller: &RedisCaller,
         database: &Database,
     ) -> Result<u64, Reply> {
-        Ok(self.contents_ids(caller, database).await?[0])
+        Ok(self.generation_ids(caller, database).await?[0])
     }
 
     /// Returns the id of the contents that a database's bucket serves, and then of those that it keeps.
-    pub(super) async fn contents_ids(
+    pub(super) async fn generation_ids(
         &self,
         caller: &RedisCaller,
         database: &Database,
@@ -560,7 +560,7 @@ impl KeyQueues {
         };
         let mut ids = vec![info.id.ok_or_else(unexpected_response)?];
         for retained in info.kept() {
-            ids.extend(split_contents_name(&retained.contents).map(|(_, id)| id));
+            ids.extend(split_generation_name(&retained.contents).map(|(_, id)| id));
         }
         Ok(ids)
     }

@@ -114,7 +114,7 @@ impl RedisSession {
 
     /// Returns the contents in which the scan with this cursor began, and the remainder of their cursors. The
     /// cursor 0 stands for those that are served now.
-    async fn contents_of_cursor(
+    async fn generation_of_cursor(
         &self,
         database: &Database,
         cursor: u64,
@@ -122,7 +122,7 @@ impl RedisSession {
         let ids = self
             .frontend
             .key_queues
-            .contents_ids(&self.caller, database)
+            .generation_ids(&self.caller, database)
             .await?;
         let matches = |id: &u64| cursor == 0 || id % CURSOR_MODULUS == cursor % CURSOR_MODULUS;
         let message =
@@ -131,7 +131,7 @@ impl RedisSession {
             .into_iter()
             .find(matches)
             .ok_or_else(|| Reply::error(message))?;
-        Ok((database.pinned(id), id % CURSOR_MODULUS))
+        Ok((database.at_generation(id), id % CURSOR_MODULUS))
     }
 
     async fn list_key_page(
@@ -225,7 +225,7 @@ impl RedisSession {
         pattern: &[u8],
     ) -> Result<Vec<Bytes>, Reply> {
         let pattern = compile_glob(pattern)?;
-        let (database, _) = &self.contents_of_cursor(database, 0).await?;
+        let (database, _) = &self.generation_of_cursor(database, 0).await?;
         let mut found = Vec::new();
         let mut from = 0;
         // A listing waits for memory only before it has any. Listings that kept their keys while they wait
@@ -254,7 +254,7 @@ impl RedisSession {
     }
 
     async fn count_keys(&self, database: &Database) -> Result<Reply, Reply> {
-        let (database, _) = &self.contents_of_cursor(database, 0).await?;
+        let (database, _) = &self.generation_of_cursor(database, 0).await?;
         let mut count = 0;
         let mut from = 0;
         loop {
@@ -298,7 +298,7 @@ impl RedisSession {
         let given = parse_u64(&args[0])
             .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
-        let (database, remainder) = &self.contents_of_cursor(database, given).await?;
+        let (database, remainder) = &self.generation_of_cursor(database, given).await?;
         let from = given / CURSOR_MODULUS;
         let mut limit = 10;
         let mut pattern = None;

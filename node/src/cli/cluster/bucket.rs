@@ -11,7 +11,7 @@ use quorate_server::view::{
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
-    bulk_load::split_contents_name,
+    bulk_load::split_generation_name,
 };
 use serde_json::json;
 
@@ -212,15 +212,15 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
 }
 
 /// Returns the bucket in a name, and the name itself if it is that of contents.
-fn bucket_and_contents(name: &str) -> (&str, Option<&str>) {
-    split_contents_name(name).map_or((name, None), |(bucket, _)| (bucket, Some(name)))
+fn bucket_and_generation(name: &str) -> (&str, Option<&str>) {
+    split_generation_name(name).map_or((name, None), |(bucket, _)| (bucket, Some(name)))
 }
 
 /// Deletes the kept contents of this name, or all of this bucket.
 async fn free_generations(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
     let admin = client.admin();
-    if let (bucket, Some(contents)) = bucket_and_contents(name) {
-        return Ok(admin.free_contents(bucket, contents).await?);
+    if let (bucket, Some(generation)) = bucket_and_generation(name) {
+        return Ok(admin.free_contents(bucket, generation).await?);
     }
     let before = admin.bucket(name).await?;
     let mut after = BucketInfo {
@@ -345,8 +345,8 @@ impl BucketCommand {
                 });
             }
             Self::Rollback { name } => {
-                let (bucket, contents) = bucket_and_contents(name);
-                let info = client.admin().roll_back(bucket, contents).await?;
+                let (bucket, generation) = bucket_and_generation(name);
+                let info = client.admin().roll_back(bucket, generation).await?;
                 if info
                     .kept()
                     .first()

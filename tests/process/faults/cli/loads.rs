@@ -41,8 +41,8 @@ fn start_import(dev: &DevCluster, args: &[&str]) -> Child {
     let child = dev.command(args).stdout(Stdio::piped()).spawn().unwrap();
     wait_until("the load has begun", || {
         let bucket = dev.ok(&words("bucket show default")).json;
-        let contents = bucket["loads"]["open"]["contents"].as_str();
-        dev.run(&["get", contents.unwrap_or("default"), "0"]).exit == 0
+        let generation = bucket["loads"]["open"]["contents"].as_str();
+        dev.run(&["get", generation.unwrap_or("default"), "0"]).exit == 0
     });
     child
 }

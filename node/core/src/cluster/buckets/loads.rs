@@ -16,7 +16,7 @@ use quorate_ring::{NodeId, RingEpoch};
 use quorate_wire::{
     BucketInfo, Cause, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, LoadChange, contents_name, split_contents_name,
+        BulkLoad, BulkLoads, KeptContents, LoadChange, generation_name, split_generation_name,
     },
 };
 
@@ -24,7 +24,7 @@ use super::{Bucket, Catalogue, CatalogueEntry, Hidden, invalid, truncate_name};
 use crate::{message::BucketId, model::versions::mode};
 
 /// The most contents that a bucket keeps.
-const KEPT_MAX: usize = 4;
+const RETAINED_GENERATIONS_MAX: usize = 4;
 const SOURCE_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
 
@@ -41,16 +41,16 @@ fn conflict(problem: &str) -> ErrorBody {
     )
 }
 
-fn id_of(contents: &str) -> u64 {
-    split_contents_name(contents).map_or(0, |(_, id)| id)
+fn generation_id(generation: &str) -> u64 {
+    split_generation_name(generation).map_or(0, |(_, id)| id)
 }
 
 impl CatalogueEntry {
     /// Returns the hidden contents, each with its settings.
-    pub(super) fn hidden_contents(&self) -> Vec<(BucketId, Arc<BucketInfo>)> {
-        let contents = self.hidden.contents.iter().map(|(id, index_ids)| {
+    pub(super) fn hidden_generations(&self) -> Vec<(BucketId, Arc<BucketInfo>)> {
+        let generation = self.hidden.generations.iter().map(|(id, index_ids)| {
             let mut info = BucketInfo {
-                name: contents_name(&self.info.name, *id),
+                name: generation_name(&self.info.name, *id),
                 loads: None,
                 // Consumers resync at a swap, so nobody would read the log.
                 feed_ms: 0,
@@ -62,35 +62,35 @@ impl CatalogueEntry {
             set_index_ids(&mut info, index_ids);
             (BucketId(*id), Arc::new(info))
         });
-        contents.collect()
+        generation.collect()
     }
 
     /// Serves the hidden contents of this name, and hides the others. Returns the name of those.
-    fn serve(&mut self, contents: &str) -> String {
+    fn serve_generation(&mut self, generation: &str) -> String {
         let info = Arc::make_mut(&mut self.info);
-        let old = std::mem::replace(&mut self.id, id_of(contents));
+        let old = std::mem::replace(&mut self.id, generation_id(generation));
         let ids = info
             .indexes
             .iter()
             .map(|index| (index.name.clone(), index.id));
-        self.hidden.contents.insert(old, ids.collect());
+        self.hidden.generations.insert(old, ids.collect());
         set_index_ids(
             info,
-            &self.hidden.contents.remove(&self.id).unwrap_or_default(),
+            &self.hidden.generations.remove(&self.id).unwrap_or_default(),
         );
         // After a rollback, the id is again that of old cursors, but the log has a hole.
         info.feed_starts = info.feed_starts.saturating_add(1);
-        contents_name(&info.name, old)
+        generation_name(&info.name, old)
     }
 
     fn swap(&mut self, loads: &mut BulkLoads, load: &BulkLoad) {
         loads.kept.retain(|retained| retained.may_have_late_writes);
         let retained = KeptContents {
-            contents: self.serve(&load.contents),
+            contents: self.serve_generation(&load.contents),
             previous: true,
             may_have_late_writes: !load.confirmed,
         };
-        keep(loads, retained);
+        retain_generation(loads, retained);
         self.hidden.swapped_by = Some(load.ticket);
     }
 
@@ -103,13 +103,13 @@ impl CatalogueEntry {
             ))
             .with_cause(Cause::BulkLoad));
         }
-        let target = take_kept(loads, name, to)?;
+        let target = take_retained(loads, name, to)?;
         let retained = KeptContents {
-            contents: self.serve(&target.contents),
+            contents: self.serve_generation(&target.contents),
             previous: false,
             may_have_late_writes: true,
         };
-        keep(loads, retained);
+        retain_generation(loads, retained);
         self.hidden.swapped_by = None;
         Ok(())
     }
@@ -121,7 +121,7 @@ fn set_index_ids(info: &mut BucketInfo, ids: &BTreeMap<String, u64>) {
     }
 }
 
-fn keep(loads: &mut BulkLoads, latest: KeptContents) {
+fn retain_generation(loads: &mut BulkLoads, latest: KeptContents) {
     for retained in &mut loads.kept {
         retained.previous = false;
     }
@@ -129,7 +129,7 @@ fn keep(loads: &mut BulkLoads, latest: KeptContents) {
 }
 
 /// Removes the `requested` contents from those that are kept, or else the previous ones.
-fn take_kept(
+fn take_retained(
     loads: &mut BulkLoads,
     name: &str,
     requested: Option<&str>,
@@ -154,18 +154,18 @@ fn take_load(loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> 
 
 impl Catalogue {
     /// Returns the contents of this name; `None` if it is not the name of contents.
-    pub(super) fn find_contents(&self, name: &str) -> Option<Result<Bucket, ErrorBody>> {
-        let (bucket, number) = split_contents_name(name)?;
+    pub(super) fn find_generation(&self, name: &str) -> Option<Result<Bucket, ErrorBody>> {
+        let (bucket, number) = split_generation_name(name)?;
         let id = BucketId(number);
         let has_generation = |entry: &CatalogueEntry| {
-            entry.id == number || entry.hidden.contents.contains_key(&number)
+            entry.id == number || entry.hidden.generations.contains_key(&number)
         };
         if let Some(info) = self.by_id.get(&id).cloned()
             && self.entries.get(bucket).is_some_and(has_generation)
         {
             return Some(Ok(Bucket { id, info }));
         }
-        let name = contents_name(&truncate_name(bucket), number);
+        let name = generation_name(&truncate_name(bucket), number);
         Some(Err(if self.was_ever_created(number) {
             let message = format!(
                 "bucket version {name:?} no longer exists: it was freed, cancelled or replaced"
@@ -178,9 +178,9 @@ impl Catalogue {
     }
 
     /// Returns the ids of a bucket's hidden contents.
-    pub(crate) fn hidden_ids(&self, name: &str) -> impl Iterator<Item = BucketId> {
+    pub(crate) fn hidden_generation_ids(&self, name: &str) -> impl Iterator<Item = BucketId> {
         let entry = self.entries.get(name).into_iter();
-        entry.flat_map(|entry| entry.hidden.contents.keys().copied().map(BucketId))
+        entry.flat_map(|entry| entry.hidden.generations.keys().copied().map(BucketId))
     }
 
     /// Returns the open loads, each with the name of its bucket.
@@ -191,12 +191,12 @@ impl Catalogue {
 
     /// Checks that `bucket`, which a request calls `name`, takes writes. True if they belong to a load.
     pub(crate) fn check_writable(&self, name: &str, bucket: &Bucket) -> Result<bool, ErrorBody> {
-        if let Some((of, id)) = split_contents_name(name) {
+        if let Some((of, id)) = split_generation_name(name) {
             let load = self
                 .entries
                 .get(of)
                 .and_then(|entry| entry.info.open_load());
-            if load.is_some_and(|load| id_of(&load.contents) == id) {
+            if load.is_some_and(|load| generation_id(&load.contents) == id) {
                 return Ok(true);
             }
             let message = format!("bucket version {name:?} is not being loaded");
@@ -223,7 +223,7 @@ impl Catalogue {
     ) -> Result<(), ErrorBody> {
         let name = &bucket.info.name;
         let ticket = || {
-            let (of, _) = split_contents_name(name)?;
+            let (of, _) = split_generation_name(name)?;
             let load = self.entries.get(of)?.info.open_load()?;
             (load.contents == *name).then_some(load.ticket)
         };
@@ -288,12 +288,12 @@ impl Catalogue {
                 entry.roll_back(&mut loads, to.as_deref())?;
                 entry.hidden.writes_stopped_in = Some(epoch);
             }
-            LoadChange::Free(contents) => drop(take_kept(&mut loads, name, Some(contents))?),
+            LoadChange::Free(generation) => drop(take_retained(&mut loads, name, Some(generation))?),
         }
         let mut info = BucketInfo::clone(&entry.info);
         info.loads = (*loads != BulkLoads::default()).then_some(loads);
         self.entries.insert(name.to_owned(), entry);
-        self.align_hidden(author, &info);
+        self.sync_hidden_generations(author, &info);
         Ok(self.replace_bucket(info))
     }
 
@@ -323,10 +323,10 @@ impl Catalogue {
             .iter()
             .filter(|retained| retained.may_have_late_writes)
             .count()
-            >= KEPT_MAX
+            >= RETAINED_GENERATIONS_MAX
         {
             return Err(conflict(&format!(
-                "bucket {name:?} already retains the maximum of {KEPT_MAX} old versions that may \
+                "bucket {name:?} already retains the maximum of {RETAINED_GENERATIONS_MAX} old versions that may \
                  contain late writes; delete them with `quorate bucket free {name}`"
             )));
         }
@@ -335,12 +335,12 @@ impl Catalogue {
             self.check_bucket_limit()?;
         }
         let ticket = self.new_id(author);
-        let contents = match earlier {
+        let generation = match earlier {
             Some(load) if load.source == source => load.contents.clone(),
-            Some(_) | None => contents_name(name, ticket | (entry.id & BucketId::SORTED)),
+            Some(_) | None => generation_name(name, ticket | (entry.id & BucketId::SORTED)),
         };
         Ok(BulkLoad {
-            contents,
+            contents: generation,
             source: source.to_owned(),
             ticket,
             lease_ms,
@@ -350,19 +350,19 @@ impl Catalogue {
     }
 
     /// Gives a bucket the hidden contents that `info` lists, each with ids of its own for the indexes.
-    pub(super) fn align_hidden(&mut self, author: NodeId, info: &BucketInfo) {
+    pub(super) fn sync_hidden_generations(&mut self, author: NodeId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };
-        let mut before = std::mem::take(&mut entry.hidden.contents);
+        let mut before = std::mem::take(&mut entry.hidden.generations);
         let retained = info.kept().iter().map(|retained| &retained.contents);
-        for contents in retained.chain(info.open_load().map(|load| &load.contents)) {
-            let mut ids = before.remove(&id_of(contents)).unwrap_or_default();
+        for generation in retained.chain(info.open_load().map(|load| &load.contents)) {
+            let mut ids = before.remove(&generation_id(generation)).unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
                     .or_insert_with(|| self.new_id(author));
             }
-            entry.hidden.contents.insert(id_of(contents), ids);
+            entry.hidden.generations.insert(generation_id(generation), ids);
         }
         self.entries.insert(info.name.clone(), entry);
     }
@@ -370,7 +370,7 @@ impl Catalogue {
     /// Drops an index of a bucket's hidden contents.
     pub(super) fn drop_hidden_index(&mut self, name: &str, index: &str) {
         let entry = self.entries.get_mut(name).into_iter();
-        for ids in entry.flat_map(|entry| entry.hidden.contents.values_mut()) {
+        for ids in entry.flat_map(|entry| entry.hidden.generations.values_mut()) {
             ids.remove(index);
         }
     }

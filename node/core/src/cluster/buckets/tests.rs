@@ -238,7 +238,7 @@ fn two_clusters_share_no_bucket_id() {
 
 #[test]
 fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
-    use quorate_wire::bulk_load::{LoadChange, contents_name};
+    use quorate_wire::bulk_load::{LoadChange, generation_name};
 
     let mut catalogue = Catalogue::founding(5);
     let change = |catalogue: &mut Catalogue, change| {
@@ -274,13 +274,13 @@ fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
     catalogue
         .create(A, "mine", &BucketOptions::default(), &ring_for(5))
         .unwrap();
-    assert!(catalogue.find(&contents_name("mine", DEFAULT_ID)).is_err());
+    assert!(catalogue.find(&generation_name("mine", DEFAULT_ID)).is_err());
 
     change(&mut catalogue, LoadChange::Swap(load.ticket));
     assert!(!catalogue.is_dropped(BucketId(DEFAULT_ID)));
     change(
         &mut catalogue,
-        LoadChange::Free(contents_name(DEFAULT_BUCKET, DEFAULT_ID)),
+        LoadChange::Free(generation_name(DEFAULT_BUCKET, DEFAULT_ID)),
     );
     assert!(catalogue.is_dropped(BucketId(DEFAULT_ID)));
 }

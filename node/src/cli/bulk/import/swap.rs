@@ -6,7 +6,7 @@
 use std::{pin::pin, time::Duration};
 
 use quorate_client::{Client, admin::BulkLoad, raw};
-use quorate_wire::{BucketInfo, Cause, ErrorCode, bulk_load::contents_name};
+use quorate_wire::{BucketInfo, Cause, ErrorCode, bulk_load::generation_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -94,7 +94,7 @@ impl SwapRun<'_> {
                 report.json["bucket"] = json!(bucket);
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
-                    Some(info) => add_kept(&mut report, &info),
+                    Some(info) => report_old_generations(&mut report, &info),
                     None => report.text.push(self.cancel(&load).await.0),
                 }
                 report.print(out)
@@ -204,7 +204,7 @@ impl SwapRun<'_> {
         };
         if info
             .id
-            .is_some_and(|id| contents_name(bucket, id) == load.contents)
+            .is_some_and(|id| generation_name(bucket, id) == load.contents)
         {
             let text =
                 format!("the swap completed anyway: {bucket} now has the contents of the file");
@@ -226,18 +226,18 @@ impl SwapRun<'_> {
     }
 }
 
-fn add_kept(report: &mut ImportReport, info: &BucketInfo) {
+fn report_old_generations(report: &mut ImportReport, info: &BucketInfo) {
     let (name, program) = (&info.name, program());
     report.json["kept"] = serde_json::to_value(info.kept()).unwrap_or(Value::Null);
     report.text.push(format!(
         "swapped {name}; to undo this, run `{program} bucket rollback {name}`"
     ));
     for retained in info.kept().iter().filter(|retained| retained.may_have_late_writes) {
-        let contents = &retained.contents;
+        let generation = &retained.contents;
         note(&format!(
             "a node was unreachable during the swap and may have acknowledged late writes to the \
              bucket's old version. That version is retained: inspect it with `{program} export \
-             {contents}`, then delete it with `{program} bucket free {contents}`"
+             {generation}`, then delete it with `{program} bucket free {generation}`"
         ));
     }
 }
