@@ -159,7 +159,7 @@ struct Cluster {
 fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
     Options {
         me,
-        ring: ring.clone(),
+        initial_ring: ring.clone(),
         stored_ring: StoredRing::default(),
         cluster_id: 1,
         cluster_name: "bench".to_owned(),
@@ -190,7 +190,7 @@ impl Cluster {
         });
         let partitions = Partitions::new(256).expect("a power of two");
         let ring = Arc::new(
-            Ring::founding(members.to_vec(), partitions, 7, 3).expect("there are members"),
+            Ring::initial(members.to_vec(), partitions, 7, 3).expect("there are members"),
         );
         let now = Moment {
             mono: Instant::START,

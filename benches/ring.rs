@@ -8,7 +8,7 @@ use quorate_ring::{Member, Partitions, Placement, Ring, Token};
 fn ring(nodes: usize, partitions: u32) -> Ring {
     let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).expect("well formed");
     let partitions = Partitions::new(partitions).expect("a power of two");
-    Ring::founding((0..nodes).map(member).collect(), partitions, 7, 5).expect("has members")
+    Ring::initial((0..nodes).map(member).collect(), partitions, 7, 5).expect("has members")
 }
 
 fn lookup(c: &mut Criterion) {

@@ -201,7 +201,7 @@ mod tests {
         let members = (1..=count)
             .map(|n| Member::new(&format!("n{n}"), &format!("127.0.0.1:{n}"), "z", 1).unwrap())
             .collect();
-        Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap()
+        Ring::initial(members, Partitions::new(64).unwrap(), 7, 3).unwrap()
     }
 
     fn inputs(random: u64) -> RoutingInputs {
@@ -246,7 +246,7 @@ mod tests {
             member.clone().in_site(site).unwrap()
         };
         let members = ring(6).members().iter().map(link_of).collect();
-        let ring = Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
+        let ring = Ring::initial(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
         let table = RoutingTable::new(ring, "us", None);
         for route in [Route::Key("b", b"k"), Route::Any] {
             let mut contacted = failover_order(&table, &[], route);

@@ -175,7 +175,7 @@ fn the_ring_in_the_protocol_is_the_code_s() {
     let member =
         |n: u8| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "default", 1).unwrap();
     let members = vec![member(1), member(2), member(3)];
-    let ring = Ring::founding(members, Partitions::new(8).unwrap(), 42, 2).unwrap();
+    let ring = Ring::initial(members, Partitions::new(8).unwrap(), 42, 2).unwrap();
     let documented = code_blocks(PROTOCOL_DOCS, "```text\n")
         .into_iter()
         .filter_map(parse_hex_dump);

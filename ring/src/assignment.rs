@@ -90,7 +90,7 @@ impl<'a> ReplicaCounts<'a> {
 }
 
 /// Computes all preference lists from scratch. Their `length` is at most the number of nodes.
-pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) -> PreferenceLists {
+pub(crate) fn initial_assignment(nodes: &[WeightedNode], partitions: usize, length: usize) -> PreferenceLists {
     let mut load = ReplicaCounts::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {

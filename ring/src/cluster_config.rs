@@ -141,7 +141,7 @@ impl ClusterConfig {
     /// upgrade. This configuration therefore has cluster version 1, in every release, because its successor
     /// contains its hash. Only a new cluster has yet to choose that successor, which gets the newest version.
     #[must_use]
-    pub fn founding(ring: Ring) -> Self {
+    pub fn initial(ring: Ring) -> Self {
         Self {
             epoch: ring.epoch(),
             previous_hash: 0,
@@ -165,7 +165,7 @@ impl ClusterConfig {
     ///
     /// # Errors
     ///
-    /// If it is too old, unless this is the [founding](Self::founding) configuration.
+    /// If it is too old, unless this is the [founding](Self::initial) configuration.
     pub fn check_version(&self) -> Result<(), NotFinalized> {
         if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
             return Err(NotFinalized);

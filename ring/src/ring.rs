@@ -118,15 +118,15 @@ impl Ring {
     /// # Errors
     ///
     /// If there are no members, too many, or two with the same id.
-    pub fn founding(
+    pub fn initial(
         members: Vec<Member>,
         partitions: Partitions,
         seed: u32,
         replicas_max: u8,
     ) -> Result<Self, RingError> {
         let members = sorted_members(members)?;
-        let found = |members: Vec<_>| SiteTable::founding(&members, partitions, replicas_max);
-        let tables: Vec<_> = members_by_site(&members).into_values().map(found).collect();
+        let initial_table = |members: Vec<_>| SiteTable::initial(&members, partitions, replicas_max);
+        let tables: Vec<_> = members_by_site(&members).into_values().map(initial_table).collect();
         let count = |table: &SiteTable| {
             u8::try_from(table.length)
                 .unwrap_or(u8::MAX)
@@ -175,7 +175,7 @@ impl Ring {
             Some(table) => {
                 table.successor(&before[site], &members, replacements, self.replicas_max)
             }
-            None => SiteTable::founding(&members, self.partitions, self.replicas_max),
+            None => SiteTable::initial(&members, self.partitions, self.replicas_max),
         };
         let tables: Vec<_> = members_by_site(&members).into_iter().map(adapt).collect();
         let home = tables.iter().find(|table| table.site == self.home_site);

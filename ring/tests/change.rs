@@ -15,10 +15,10 @@ fn member(at: usize) -> Member {
     Member::new(&format!("n{at}"), &address, "z", 1).unwrap()
 }
 
-fn found(count: usize, q: u32) -> ClusterConfig {
+fn initial_config(count: usize, q: u32) -> ClusterConfig {
     let members = (0..count).map(member).collect();
-    let ring = Ring::founding(members, Partitions::new(q).unwrap(), 7, 5);
-    ClusterConfig::founding(ring.unwrap())
+    let ring = Ring::initial(members, Partitions::new(q).unwrap(), 7, 5);
+    ClusterConfig::initial(ring.unwrap())
 }
 
 fn staged(config: &ClusterConfig, changes: impl IntoIterator<Item = Change>) -> StagedChanges {
@@ -36,7 +36,7 @@ fn uuid(node: NodeId) -> NodeUuid {
 #[test]
 fn a_join_moves_little_more_than_it_must() {
     for count in [5, 8, 20] {
-        let config = found(count, 256);
+        let config = initial_config(count, 256);
         let staged = staged(&config, [Change::Join(member(count))]);
         let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
         assert!(plan.moved_share <= 1.10 * plan.min_moved_share, "{count}");
@@ -48,7 +48,7 @@ fn a_join_moves_little_more_than_it_must() {
 
 #[test]
 fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
-    let config = found(6, 64);
+    let config = initial_config(6, 64);
     let zone = |at: usize, zone: &str| Change::Zone(format!("n{at}"), zone.to_owned());
     let changes = [zone(0, "a"), zone(1, "a"), zone(2, "b"), zone(3, "b")];
     let weight = Change::Weight("n5".to_owned(), 2);
@@ -73,7 +73,7 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
 
 #[test]
 fn a_replacement_takes_exactly_the_places_of_the_replaced() {
-    let config = found(6, 64);
+    let config = initial_config(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
     let gone = NodeId::of_name("n2");
@@ -87,7 +87,7 @@ fn a_replacement_takes_exactly_the_places_of_the_replaced() {
 
 #[test]
 fn doubling_the_partitions_moves_nothing() {
-    let config = found(5, 64);
+    let config = initial_config(5, 64);
     let plan = ChangePlan::new(
         &config,
         &staged(&config, [Change::Resize(128)]),
@@ -109,7 +109,7 @@ fn doubling_the_partitions_moves_nothing() {
 
 #[test]
 fn nonsense_makes_no_plan() {
-    let config = found(3, 8);
+    let config = initial_config(3, 8);
     let plan = |change| ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3));
     let unknown = Change::Leave("n7".to_owned());
     assert_eq!(plan(unknown), Err(PlanError::NotAMember("n7".to_owned())));
@@ -128,7 +128,7 @@ fn nonsense_makes_no_plan() {
 
 #[test]
 fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change() {
-    let config = found(4, 8);
+    let config = initial_config(4, 8);
     let changes = [
         Change::Remove("n1".to_owned()),
         Change::Replace("n3".to_owned(), member(1)),
@@ -139,7 +139,7 @@ fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change()
 
 #[test]
 fn a_change_goes_through_its_steps_and_chains_their_hashes() {
-    let stable = found(4, 64);
+    let stable = initial_config(4, 64);
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
     let moving = stable.begin_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
     let switched = moving.switch_reads(uuid);
@@ -171,7 +171,7 @@ fn a_change_goes_through_its_steps_and_chains_their_hashes() {
 
 #[test]
 fn buckets_go_along_with_every_later_configuration() {
-    let stable = found(4, 64);
+    let stable = initial_config(4, 64);
     let defined = stable.with_buckets(b"buckets".to_vec(), "bucket b: create".to_owned());
     assert_eq!(
         (defined.previous_hash, defined.phase),
@@ -199,7 +199,7 @@ fn buckets_go_along_with_every_later_configuration() {
 
 #[test]
 fn a_directory_nobody_named_does_not_vote() {
-    let stable = found(3, 8);
+    let stable = initial_config(3, 8);
     let node = member(0).id;
     let other = NodeUuid::new(99);
     assert!(stable.may_vote(node, other));
@@ -216,7 +216,7 @@ fn a_directory_nobody_named_does_not_vote() {
 
 #[test]
 fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() {
-    let stable = with_directories(&found(4, 8));
+    let stable = with_directories(&initial_config(4, 8));
     let next = stable.ring.successor((2..5).map(member).collect()).unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
     let moving = stable.begin_change(next, vec![dead], String::new(), uuid);
@@ -244,7 +244,7 @@ fn with_directories(config: &ClusterConfig) -> ClusterConfig {
 
 #[test]
 fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
-    let stable = with_directories(&found(3, 8));
+    let stable = with_directories(&initial_config(3, 8));
     let node = member(0).id;
     let other = NodeUuid::new(99);
     let suspending = stable.with_suspended(&[node], "n0 is being rebuilt".to_owned());
@@ -313,7 +313,7 @@ proptest! {
 
     #[test]
     fn damaged_configurations_never_panic(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
-        let stable = found(3, 8);
+        let stable = initial_config(3, 8);
         let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
         let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
         let at = at % bytes.len();

@@ -67,10 +67,10 @@ impl ClusterShape {
         Member::new(&name, "127.0.0.1:1", &zone, weight).unwrap()
     }
 
-    fn founded(self) -> ClusterConfig {
+    fn initial_config(self) -> ClusterConfig {
         let members = (0..3).map(|at| self.member(at)).collect();
         let partitions = Partitions::new(self.partitions).unwrap();
-        ClusterConfig::founding(Ring::founding(members, partitions, 7, 5).unwrap())
+        ClusterConfig::initial(Ring::initial(members, partitions, 7, 5).unwrap())
     }
 }
 
@@ -90,7 +90,7 @@ struct GrowthStats {
 }
 
 fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthStats {
-    let mut config = shape.founded();
+    let mut config = shape.initial_config();
     let mut growth = GrowthStats::default();
     for size in sizes {
         let mut staged = StagedChanges::new(config.epoch);
@@ -105,7 +105,7 @@ fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthSt
         growth.min_moved_share += plan.min_moved_share;
         let ratio = plan.moved_share / plan.min_moved_share;
         growth.worst_ratio = growth.worst_ratio.max(ratio);
-        config = ClusterConfig::founding(plan.ring);
+        config = ClusterConfig::initial(plan.ring);
     }
     growth
 }

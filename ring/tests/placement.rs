@@ -30,8 +30,8 @@ fn equal_members(count: usize) -> Vec<Member> {
     members(count, 1, |_| 1)
 }
 
-fn found(members: Vec<Member>, q: u32) -> Ring {
-    Ring::founding(members, Partitions::new(q).unwrap(), 7, 5).unwrap()
+fn initial_ring(members: Vec<Member>, q: u32) -> Ring {
+    Ring::initial(members, Partitions::new(q).unwrap(), 7, 5).unwrap()
 }
 
 fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = quorate_ring::Owners> {
@@ -85,7 +85,7 @@ fn check_distinct(ring: &Ring) {
 #[test]
 fn equal_nodes_hold_equally_much_at_every_n() {
     for (count, q) in [(3, 8), (4, 64), (5, 256), (7, 256), (30, 1024), (64, 4096)] {
-        let ring = found(equal_members(count), q);
+        let ring = initial_ring(equal_members(count), q);
         check_distinct(&ring);
         for n in 1..=5 {
             assert!(
@@ -98,7 +98,7 @@ fn equal_nodes_hold_equally_much_at_every_n() {
 
 #[test]
 fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
-    let ring = found(equal_members(200), 65_536);
+    let ring = initial_ring(equal_members(200), 65_536);
     check_distinct(&ring);
     let load = load(&ring, 3);
     let max = load.values().fold(0.0_f64, |a, b| a.max(*b));
@@ -115,7 +115,7 @@ fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
 #[test]
 fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
     for count in [3_usize, 5, 9, 29] {
-        let ring = found(equal_members(count), 1024);
+        let ring = initial_ring(equal_members(count), 1024);
         let next = ring.successor(equal_members(count + 1)).unwrap();
         check_distinct(&next);
         for n in [3, 5] {
@@ -133,7 +133,7 @@ fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
 
 #[test]
 fn growing_one_by_one_keeps_balance() {
-    let mut ring = found(equal_members(3), 256);
+    let mut ring = initial_ring(equal_members(3), 256);
     for count in 4..=20 {
         ring = ring.successor(equal_members(count)).unwrap();
         check_distinct(&ring);
@@ -143,7 +143,7 @@ fn growing_one_by_one_keeps_balance() {
 
 #[test]
 fn weights_decide_the_share() {
-    let ring = found(
+    let ring = initial_ring(
         members(12, 1, |at| 1 + u32::try_from(at % 4).unwrap()),
         1024,
     );
@@ -152,7 +152,7 @@ fn weights_decide_the_share() {
 
 #[test]
 fn fallbacks_are_everyone_else_once() {
-    let ring = found(equal_members(9), 64);
+    let ring = initial_ring(equal_members(9), 64);
     for partition in (0..64).map(Partition) {
         let mut all: Vec<_> = ring.partition_owners(partition, Placement::new(3)).to_vec();
         all.extend(ring.fallbacks(partition, Placement::new(3)));
@@ -163,7 +163,7 @@ fn fallbacks_are_everyone_else_once() {
 
 #[test]
 fn bytes_are_pinned() {
-    let ring = found(equal_members(2), 8);
+    let ring = initial_ring(equal_members(2), 8);
     let bytes = ring.to_bytes();
     assert_eq!(
         bytes.len(),
@@ -184,7 +184,7 @@ proptest! {
         leaver in 0_usize..24,
         joiners in 0_usize..3,
     ) {
-        let ring = found(members(count, zones, |_| 1), 1 << bits);
+        let ring = initial_ring(members(count, zones, |_| 1), 1 << bits);
         check_distinct(&ring);
         let mut after = members(count + joiners, zones, |_| 1);
         if leaver < count && after.len() > 1 {
@@ -202,7 +202,7 @@ proptest! {
 
     #[test]
     fn damaged_bytes_never_panic(at in 0_usize..400, flip in 1_u8..=255, cut in 0_usize..400) {
-        let mut bytes = found(equal_members(5), 16).to_bytes();
+        let mut bytes = initial_ring(equal_members(5), 16).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;
         let _ = Ring::from_bytes(&bytes);

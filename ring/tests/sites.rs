@@ -18,12 +18,12 @@ fn member(site: &str, at: usize) -> Member {
     member.unwrap().in_site(site).unwrap()
 }
 
-fn found(sites: &[(&str, usize)]) -> ClusterConfig {
+fn initial_config(sites: &[(&str, usize)]) -> ClusterConfig {
     let members = sites
         .iter()
         .flat_map(|(site, count)| (0..*count).map(|at| member(site, at)));
-    ClusterConfig::founding(
-        Ring::founding(members.collect(), Partitions::new(32).unwrap(), 7, 5).unwrap(),
+    ClusterConfig::initial(
+        Ring::initial(members.collect(), Partitions::new(32).unwrap(), 7, 5).unwrap(),
     )
 }
 
@@ -53,7 +53,7 @@ fn counts(ring: &Ring, placement: Placement) -> Vec<(&str, u8)> {
 proptest! {
     #[test]
     fn each_site_has_its_replicas_and_a_join_moves_nothing_in_another(eu in 1..8_usize, us in 1..8_usize) {
-        let config = found(&[("eu", eu), ("us", us)]);
+        let config = initial_config(&[("eu", eu), ("us", us)]);
         let default = config.ring.placement("default").unwrap();
         let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
         prop_assert_eq!(&Ring::from_bytes(&plan.ring.to_bytes()).unwrap(), &plan.ring);
@@ -71,7 +71,7 @@ proptest! {
 
 #[test]
 fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
-    let config = found(&[("eu", 5)]);
+    let config = initial_config(&[("eu", 5)]);
     let three = Placement::new(3);
     let wider = Change::Bucket("a".to_owned(), Target::Replicas(5));
     let first = plan(&config, &[("a", three), ("b", three)], &[wider]).unwrap();
@@ -102,7 +102,7 @@ fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
 
 #[test]
 fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
-    let config = found(&[("eu", 3), ("us", 3)]);
+    let config = initial_config(&[("eu", 3), ("us", 3)]);
     let three = Placement::new(3);
     let spread = [
         placement("world", "eu=3,us=3"),
@@ -133,7 +133,7 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
 
 #[test]
 fn a_site_is_added_and_removed_with_its_placement() {
-    let config = found(&[("eu", 3)]);
+    let config = initial_config(&[("eu", 3)]);
     let three = Placement::new(3);
     let mut changes: Vec<_> = (0..3).map(|at| Change::Join(member("us", at))).collect();
     changes.push(placement("world", "eu=3,us=3"));
@@ -186,7 +186,7 @@ fn a_site_is_added_and_removed_with_its_placement() {
 
 #[test]
 fn a_bad_placement_is_refused_with_its_reason() {
-    let config = found(&[("eu", 6), ("us", 2)]);
+    let config = initial_config(&[("eu", 6), ("us", 2)]);
     let default = config.ring.placement("default").unwrap();
     let bucket = |target| Change::Bucket("b".to_owned(), target);
     for (change, reason) in [

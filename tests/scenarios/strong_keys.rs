@@ -133,10 +133,10 @@ impl AppendLogs {
         let processes = &self.cluster.world.processes;
         for (at, node) in processes.iter().enumerate() {
             let is_member = config.ring.member(node.id).is_some();
-            let is_founder = at < self.cluster.world.options.nodes;
+            let is_initial_member = at < self.cluster.world.options.nodes;
             assert!(!is_member || !nodes.contains(&at), "{}", node.name);
             assert!(
-                is_member || nodes.contains(&at) || !is_founder,
+                is_member || nodes.contains(&at) || !is_initial_member,
                 "{}",
                 node.name
             );

@@ -166,14 +166,14 @@ impl Process {
         self.disk.commit_now(Command::Write { io_id, writes });
         // A node whose disk has no cluster configuration yet uses the initial one, which already has the
         // run's buckets.
-        let founding =
-            |key| (key == META_CONFIG_KEY).then(|| key_layout::founding(ring, run).to_bytes().into());
+        let initial =
+            |key| (key == META_CONFIG_KEY).then(|| key_layout::initial_config(ring, run).to_bytes().into());
         let read =
-            |key| Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| founding(key)));
+            |key| Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| initial(key)));
         let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
         let options = NodeOptions {
             me: self.id,
-            ring: Arc::clone(ring),
+            initial_ring: Arc::clone(ring),
             stored_ring,
             cluster_id: CLUSTER_ID,
             cluster_name: "simulated".to_owned(),

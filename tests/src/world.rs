@@ -258,7 +258,7 @@ impl World {
             causality: CausalityOracle::default(),
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),
-            rings: RingHistory::new(key_layout::founding(&layout.ring(), &options)),
+            rings: RingHistory::new(key_layout::initial_config(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
             members: names
                 .iter()
@@ -312,7 +312,7 @@ impl World {
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
-            site_oracle: SiteOracle::new(&options, &key_layout::founding(&layout.ring(), &options)),
+            site_oracle: SiteOracle::new(&options, &key_layout::initial_config(&layout.ring(), &options)),
             health: Health::new(count),
             disk_space_rng: Rng::new(options.seed, 0x0e35),
             has_large_siblings: false,

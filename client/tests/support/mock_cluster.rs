@@ -97,7 +97,7 @@ impl MockCluster {
         };
         let members = nodes.iter().enumerate().map(member).collect();
         let partitions = Partitions::new(64).unwrap();
-        ring.set(Ring::founding(members, partitions, 7, 5).unwrap())
+        ring.set(Ring::initial(members, partitions, 7, 5).unwrap())
             .unwrap();
         let dir = tempfile::tempdir().unwrap();
         let profile = write_profile(dir.path(), &ca, &nodes);

@@ -44,7 +44,7 @@ mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
-pub mod lineage;
+pub mod double_bootstrap;
 pub(crate) mod majority_cache;
 pub(crate) mod members;
 pub(crate) mod options;
@@ -85,7 +85,7 @@ pub(crate) struct Cluster {
     pub(crate) name: String,
     pub(crate) context_key: ContextKey,
     /// The ring with which the cluster was founded.
-    pub(crate) founding: Arc<Ring>,
+    pub(crate) initial_ring: Arc<Ring>,
     /// The cluster configuration in force.
     pub(crate) config: Arc<ClusterConfig>,
     /// The ring whose owners serve reads. During a ring change, first the old ring and then the new.
@@ -127,11 +127,11 @@ impl Cluster {
     ///
     /// If the stored catalogue cannot be read.
     pub(crate) fn new(options: &Options, seed: u64, now: Moment) -> Result<Self, BadCatalogue> {
-        let founding = Arc::clone(&options.ring);
+        let initial_ring = Arc::clone(&options.initial_ring);
         // Until a bucket is changed, the default bucket's settings come from the cluster's initial
         // ring. They must not change with the number of members.
-        let config = options.stored_ring.current_config(&founding);
-        let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
+        let config = options.stored_ring.current_config(&initial_ring);
+        let catalogue = Catalogue::of_config(&config, initial_ring.replicas_limit())?;
         let (ring, other) = read_and_second_rings(&config);
         let process_id = (options.identity.uuid, options.identity.boot_count);
         let gossip = options.gossip.clone();
@@ -146,7 +146,7 @@ impl Cluster {
             gossip: Gossip::new(gossip, options.me, process_id, config.members_of_both_rings(), seed, now.mono),
             heartbeats: Heartbeats::new(seed, now.mono),
             access: Arc::new(AccessTable::of_config(&config)?),
-            founding,
+            initial_ring,
             config,
             ring,
             second_ring: other,
@@ -230,7 +230,7 @@ impl Cluster {
     /// Checks that this release can decode the buckets and the access table of a configuration.
     pub(crate) fn check_readable(&self, config: &ClusterConfig) -> Result<(), BadCatalogue> {
         if config.buckets != self.config.buckets {
-            Catalogue::of_config(config, self.founding.replicas_limit())?;
+            Catalogue::of_config(config, self.initial_ring.replicas_limit())?;
         }
         AccessTable::of_config(config).map(drop)
     }
@@ -245,7 +245,7 @@ impl Cluster {
         let checked = "only a readable configuration is stored";
         if config.buckets != self.config.buckets || !self.ring.rules().is_empty() {
             let agreed =
-                Catalogue::of_config(config, self.founding.replicas_limit()).expect(checked);
+                Catalogue::of_config(config, self.initial_ring.replicas_limit()).expect(checked);
             self.catalogue = agreed;
         }
         if config.access != self.config.access {

@@ -41,9 +41,9 @@ impl NetnsCluster {
         Self::in_sites(&vec!["main"; nodes], nodes)
     }
 
-    /// Prepares a node for each entry of `sites`. Starts the first `founders` as a cluster, and waits until
+    /// Prepares a node for each entry of `sites`. Starts the first `initial_members` as a cluster, and waits until
     /// they are up. The others wait for [`Self::start_nodes`].
-    pub(crate) fn in_sites(sites: &[&str], founders: usize) -> Self {
+    pub(crate) fn in_sites(sites: &[&str], initial_members: usize) -> Self {
         static LANS: AtomicU32 = AtomicU32::new(0);
         let number = LANS.fetch_add(1, Ordering::Relaxed);
         remove_orphans();
@@ -55,12 +55,12 @@ impl NetnsCluster {
         if let Err(problem) = lan.create_network(sites.len()) {
             panic!("this test needs root and `ip` (Debian: apt-get install iproute2): {problem}");
         }
-        lan.write_configs(sites, founders);
-        lan.start_nodes(founders);
+        lan.write_configs(sites, initial_members);
+        lan.start_nodes(initial_members);
         lan.wait_until_all_are_up();
         // The second configuration names the data directories. Before it, a node that restarts in a network
         // partition cannot tell its directory from an empty replacement, and does not serve.
-        for number in 1..=founders {
+        for number in 1..=initial_members {
             wait_until(&format!("n{number} knows the data directories"), || {
                 lan.run(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
             });
@@ -251,7 +251,7 @@ impl NetnsCluster {
     }
 
     /// Creates certificates and configuration files, as an operator does.
-    fn write_configs(&self, sites: &[&str], founders: usize) {
+    fn write_configs(&self, sites: &[&str], initial_members: usize) {
         let at = self.dir.path();
         let make = |args: &[&str]| run_in(at, args).result().expect("the certificate is made");
         make(&["tls", "ca", "--out", "ca"]);
@@ -259,11 +259,11 @@ impl NetnsCluster {
         make(&words(client));
         let mut members = String::new();
         let mut addresses = Vec::new();
-        if founders < sites.len() {
+        if initial_members < sites.len() {
             // A transfer pauses after each partition, and on a busy machine it pauses long.
             members.push_str("[cluster]\npartitions = 16\n");
         }
-        for (number, site) in (1..=founders).zip(sites) {
+        for (number, site) in (1..=initial_members).zip(sites) {
             let address = address(number);
             let _ = writeln!(
                 members,
@@ -273,7 +273,7 @@ impl NetnsCluster {
         }
         let join = format!("join = [{}]", addresses.join(", "));
         for (number, site) in (1..).zip(sites) {
-            let (join, members) = if number <= founders {
+            let (join, members) = if number <= initial_members {
                 ("", &*members)
             } else {
                 (&*join, "")

@@ -30,11 +30,11 @@ const NODE_NAMES: [&str; 3] = ["n1", "n2", "n3"];
 const MESSAGES_MAX: usize = 20_000;
 
 /// The configuration with which each cluster is founded.
-pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
+pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let members = NODE_NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
-    let ring = Ring::founding(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
+    let ring = Ring::initial(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
     let author = NodeId::of_name(NODE_NAMES[0]);
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     catalogue.ensure_incarnation(0);
     for (name, mode) in BUCKETS {
         let options = BucketOptions {
@@ -53,7 +53,7 @@ pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
     catalogue.create_index(author, "a", &index).unwrap();
     ClusterConfig {
         buckets: catalogue.to_bytes().into(),
-        ..ClusterConfig::founding(ring)
+        ..ClusterConfig::initial(ring)
     }
 });
 
@@ -219,10 +219,10 @@ fn start_node(name: &str, limits: &Limits) -> Node {
     let me = NodeId::of_name(name);
     let (identity, _) =
         identity::for_startup(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
-    let read = |key| Ok::<_, RingDecodeError>((key == META_CONFIG_KEY).then(|| FOUNDING.to_bytes().into()));
+    let read = |key| Ok::<_, RingDecodeError>((key == META_CONFIG_KEY).then(|| INITIAL_CONFIG.to_bytes().into()));
     let options = Options {
         me,
-        ring: Arc::new(Ring::clone(&FOUNDING.ring)),
+        initial_ring: Arc::new(Ring::clone(&INITIAL_CONFIG.ring)),
         stored_ring: StoredRing::read(read).unwrap(),
         cluster_id: 1,
         cluster_name: "fuzzed".to_owned(),

@@ -15,7 +15,7 @@ use quorate_core::{
 use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, QueryRange, Request, Response};
 
 use crate::{
-    cluster::{FOUNDING, MemoryCluster},
+    cluster::{INITIAL_CONFIG, MemoryCluster},
     requests,
 };
 
@@ -59,7 +59,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
-    let bucket = Catalogue::from_bytes(&FOUNDING.buckets)
+    let bucket = Catalogue::from_bytes(&INITIAL_CONFIG.buckets)
         .unwrap()
         .find("a")
         .unwrap();
@@ -71,7 +71,7 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
     let scope = match kind {
         FEED => CursorScope::Feed("a"),
         LISTING => CursorScope::Listing {
-            seed: FOUNDING.ring.seed(),
+            seed: INITIAL_CONFIG.ring.seed(),
             bucket: bucket.id,
         },
         QUERY => CursorScope::Query(&terms, ScanOrder::Ascending),

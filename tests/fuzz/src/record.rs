@@ -14,7 +14,7 @@ use quorate_ring::ClusterConfig;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    cluster::{FOUNDING, MemoryCluster},
+    cluster::{INITIAL_CONFIG, MemoryCluster},
     requests::{self, NOW_MS},
 };
 
@@ -56,7 +56,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let mut seeds = vec![FOUNDING.to_bytes()];
+    let mut seeds = vec![INITIAL_CONFIG.to_bytes()];
     for name in ["record", "latest", "strong", "delta", "pieces"] {
         let text =
             fs::read(workspace().join(format!("tests/fixtures/formats/{name}.hex"))).unwrap();

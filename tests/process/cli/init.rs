@@ -19,13 +19,13 @@ use tempfile::TempDir;
 const ALL_TLS_DIRS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
 
 /// Three nodes from `quorate init`. Dropping this kills them.
-struct Founded {
+struct InitCluster {
     dir: TempDir,
     ports: Ports,
     nodes: Vec<Child>,
 }
 
-impl Founded {
+impl InitCluster {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ports = Ports::reserve();
@@ -140,7 +140,7 @@ impl Founded {
     }
 }
 
-impl Drop for Founded {
+impl Drop for InitCluster {
     fn drop(&mut self) {
         self.kill();
         if thread::panicking() {
@@ -160,7 +160,7 @@ impl Drop for StopOnDrop<'_> {
 
 /// Takes one step of `tls rotate` under load. The load comes from `client`, which is one step behind. Each of
 /// its writes makes new connections, and must succeed. Returns the keys that it wrote.
-fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
+fn rotate(cluster: &InitCluster, step: &str, client: &str) -> Vec<String> {
     let done = AtomicBool::new(false);
     let written = AtomicUsize::new(0);
     thread::scope(|scope| {
@@ -193,7 +193,7 @@ fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
 
 #[test]
 fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
-    let mut cluster = Founded::start();
+    let mut cluster = InitCluster::start();
     let old_token = cluster.token();
     let before = cluster.run_as("cluster", "put default cart milk");
 
@@ -232,7 +232,7 @@ fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
 
 #[test]
 fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
-    let cluster = Founded::start();
+    let cluster = InitCluster::start();
     let step_without_n3 = |step: &str| {
         cluster.ok(&format!("tls rotate {step} {ALL_TLS_DIRS}"));
         cluster.reload(1);

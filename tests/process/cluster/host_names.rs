@@ -20,8 +20,8 @@ impl Drop for KillOnDrop {
 fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
     let dev = DevCluster::unstarted();
     let name = |n| format!("db{n}.invalid:{}", dev.ports.quic(n).port());
-    let founder = |n| format!("{},http={}", name(n), dev.ports.http(n).port());
-    dev.ok(&["init", &founder(1), &founder(2)]);
+    let initial_member = |n| format!("{},http={}", name(n), dev.ports.http(n).port());
+    dev.ok(&["init", &initial_member(1), &initial_member(2)]);
     let path = |name| dev.dir.path().join("cluster").join(name);
     let line = |n| format!("{} {}\n", name(n), dev.address(n));
     fs::create_dir(path("db1/data")).unwrap();

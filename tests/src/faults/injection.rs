@@ -499,8 +499,8 @@ impl World {
         let knows_pending = node == 0 || self.options.gossip_circles == 1;
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
-            let is_founder = self.initial_ring.member(member.id).is_some();
-            knows_pending && (is_founder || !self.node_index(member.id).is_some_and(is_dead))
+            let is_initial_member = self.initial_ring.member(member.id).is_some();
+            knows_pending && (is_initial_member || !self.node_index(member.id).is_some_and(is_dead))
         };
         let known: Vec<Member> = self.members.iter().filter(is_listed).cloned().collect();
         self.processes[node].start(self.now, &self.initial_ring, &self.options, &known);

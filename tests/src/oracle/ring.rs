@@ -41,10 +41,10 @@ pub struct DirectoryLoss {
 impl RingHistory {
     /// Returns a history that begins with this configuration.
     #[must_use]
-    pub fn new(founding: ClusterConfig) -> Self {
+    pub fn new(initial: ClusterConfig) -> Self {
         Self {
-            hashes: BTreeMap::from([(founding.epoch.get(), founding.hash())]),
-            newest: Arc::new(founding),
+            hashes: BTreeMap::from([(initial.epoch.get(), initial.hash())]),
+            newest: Arc::new(initial),
             earlier: Vec::new(),
             changes: 0,
             moving_since: 0,

@@ -100,7 +100,7 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
 }
 
 impl SiteOracle {
-    pub(crate) fn new(options: &Options, founding: &ClusterConfig) -> Self {
+    pub(crate) fn new(options: &Options, initial: &ClusterConfig) -> Self {
         let mut site_oracle = Self {
             allowed_sites: BTreeMap::new(),
             relayed: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl SiteOracle {
             lost_site: None,
             cross_site_records: 0,
         };
-        site_oracle.record_config(founding);
+        site_oracle.record_config(initial);
         site_oracle
     }
 

@@ -73,7 +73,7 @@ impl KeyLayout {
     /// If the product cannot make a ring of the nodes.
     #[must_use]
     pub fn new(names: &[String], options: &Options, keys: &[Bytes]) -> Self {
-        let ring = found(&names[..options.nodes], &options.sites);
+        let ring = initial_ring(&names[..options.nodes], &options.sites);
         let buckets = catalogue(&ring, options);
         let bucket = buckets.find(options.bucket());
         let bucket = bucket.expect("both buckets exist from the start");
@@ -197,7 +197,7 @@ impl KeyLayout {
 
 /// The first configuration of a run: its ring and its buckets.
 #[must_use]
-pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
+pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
     ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
         // With a predecessor, the cluster counts as one that the previous release has founded.
@@ -207,7 +207,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
         } else {
             ClusterVersion::NEWEST
         },
-        ..ClusterConfig::founding(ring.clone())
+        ..ClusterConfig::initial(ring.clone())
     }
 }
 
@@ -220,7 +220,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 #[must_use]
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
-    let mut catalogue = Catalogue::founding(ring.replicas_limit());
+    let mut catalogue = Catalogue::initial(ring.replicas_limit());
     catalogue.ensure_incarnation(0);
     let placed = ring
         .placement(PLACEMENT)
@@ -325,12 +325,12 @@ fn index_documents(catalogue: &mut Catalogue, author: NodeId) {
         .expect("documents may have an index");
 }
 
-fn found(names: &[String], sites: &SiteOptions) -> Ring {
+fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
     let members = names.iter().map(|name| KeyLayout::member_in(name, sites));
     let nodes = u32::try_from(names.len()).expect("a ring has few members");
     let partitions = Partitions::new(PARTITIONS_MIN.max(nodes.next_power_of_two()))
         .expect("a power of two in range");
-    let ring = Ring::founding(members.collect(), partitions, TOKEN_SEED, REPLICAS_MAX);
+    let ring = Ring::initial(members.collect(), partitions, TOKEN_SEED, REPLICAS_MAX);
     let ring = ring.expect("a few distinct members make a ring");
     if !sites.is_on() {
         return ring;
@@ -350,7 +350,7 @@ fn found(names: &[String], sites: &SiteOptions) -> Ring {
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
     }
     let plan = ChangePlan::new(
-        &ClusterConfig::founding(ring.clone()),
+        &ClusterConfig::initial(ring.clone()),
         &staged,
         BucketPlacements::default(),
     );

@@ -249,7 +249,7 @@ impl Catalogue {
     /// Returns the catalogue of a new cluster, with only the default bucket. Its keys have at most
     /// `replicas_limit` replicas.
     #[must_use]
-    pub fn founding(replicas_limit: u8) -> Self {
+    pub fn initial(replicas_limit: u8) -> Self {
         let mut info = default_info(DEFAULT_BUCKET);
         let n = info.n.min(replicas_limit.max(1));
         set_replica_count(&mut info, n);
@@ -272,7 +272,7 @@ impl Catalogue {
             return Ok(catalogue);
         }
         // A commit that brings the first rule also stores the catalogue. So this rule is the founding ring's.
-        let mut catalogue = Self::founding(replicas_limit);
+        let mut catalogue = Self::initial(replicas_limit);
         let everywhere = ring
             .placement(DEFAULT_PLACEMENT)
             .map(|id| (DEFAULT_BUCKET.to_owned(), id));

@@ -57,7 +57,7 @@ impl Cluster {
             // The file lists a founder for ever. If one has left the ring and still matters, the stored list
             // has it. Otherwise garbage collection would wait for it again after each restart.
             let id = member.id;
-            let has_left = self.founding.member(id).is_some() && self.config.member(id).is_none();
+            let has_left = self.initial_ring.member(id).is_some() && self.config.member(id).is_none();
             if !has_left || id == self.me {
                 self.add_peer(out, member.clone());
             }
@@ -110,7 +110,7 @@ impl Cluster {
         self.record_removed_node_seen(member.id);
         Ok(JoinResponse {
             cluster_name: self.name.clone(),
-            ring: self.founding.to_bytes().into(),
+            ring: self.initial_ring.to_bytes().into(),
             config: self.config.to_bytes().into(),
             members: records_to_bytes(&self.member_records(&self.config)),
             report: None,

@@ -17,7 +17,7 @@ pub struct Options {
     pub me: NodeId,
     /// The ring with which the cluster was founded. Once a cluster configuration is stored, the
     /// node uses this ring only to derive the default bucket's number of replicas.
-    pub ring: Arc<Ring>,
+    pub initial_ring: Arc<Ring>,
     /// The stored state of the ring.
     pub stored_ring: StoredRing,
     /// Id of the cluster.

@@ -36,7 +36,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use self::voting::Voting;
 use crate::{
-    cluster::{Cluster, lineage::is_of_second_cluster},
+    cluster::{Cluster, double_bootstrap::is_of_second_cluster},
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::lifecycle::{directory_state::DirectoryState, gc_epochs::mark_left_ring_if_leaving},
     message::{

@@ -115,10 +115,10 @@ pub(crate) fn member(number: usize) -> Member {
 fn options(members: usize) -> Options {
     let partitions = Partitions::new(64).expect("a power of two");
     let members = (1..=members).map(member).collect();
-    let ring = Ring::founding(members, partitions, 7, 3).expect("there are members");
+    let ring = Ring::initial(members, partitions, 7, 3).expect("there are members");
     Options {
         me: node(1),
-        ring: Arc::new(ring),
+        initial_ring: Arc::new(ring),
         stored_ring: StoredRing::default(),
         cluster_id: 1,
         cluster_name: "test".to_owned(),

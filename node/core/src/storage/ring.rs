@@ -145,10 +145,10 @@ impl StoredRing {
         self.quarantine
     }
 
-    /// Returns the stored cluster configuration, or else the one that follows from the `founding` ring.
-    pub(crate) fn current_config(&self, founding: &Ring) -> Arc<ClusterConfig> {
+    /// Returns the stored cluster configuration, or else the one that follows from the `initial` ring.
+    pub(crate) fn current_config(&self, initial: &Ring) -> Arc<ClusterConfig> {
         let stored = self.config.clone();
-        Arc::new(stored.unwrap_or_else(|| ClusterConfig::founding(founding.clone())))
+        Arc::new(stored.unwrap_or_else(|| ClusterConfig::initial(initial.clone())))
     }
 
     /// The stored cluster configuration; `None` if it has not changed since the cluster was founded.

@@ -33,7 +33,7 @@ const META_SITE_KEY: &[u8] = b"site";
 
 /// The cluster's name and first ring, which a node must know before it sends anything.
 pub(super) struct Bootstrap {
-    pub(super) founding: Ring,
+    pub(super) initial_ring: Ring,
     pub(super) cluster_name: String,
     /// True if the name and the founding ring are already on disk.
     pub(super) is_stored: bool,
@@ -46,7 +46,7 @@ impl Bootstrap {
             return Vec::new();
         }
         vec![
-            meta_write(META_RING_KEY, self.founding.to_bytes().into()),
+            meta_write(META_RING_KEY, self.initial_ring.to_bytes().into()),
             meta_write(META_NAME_KEY, self.cluster_name.clone().into()),
         ]
     }
@@ -104,7 +104,7 @@ pub(super) fn discover_cluster(
 ) -> Result<Bootstrap, ServeError> {
     let stored = stored_ring(config, engine)?;
     if stored.is_none() && welcome.is_none() {
-        welcome = join_unless_founding(config, joiner, membership_file)?;
+        welcome = join_unless_bootstrapping(config, joiner, membership_file)?;
     }
     if let Some(welcome) = welcome.filter(|_| stored.is_none()) {
         return adopt_join_response(config, engine, welcome);
@@ -122,21 +122,21 @@ pub(super) fn discover_cluster(
         let name = read_meta(config, engine, META_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
         return Ok(Bootstrap {
-            founding: ring,
+            initial_ring: ring,
             cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
             is_stored: true,
         });
     }
     tracing::info!(cluster = config.cluster.name, "founding a cluster");
     Ok(Bootstrap {
-        founding: founding_ring(config, cluster)?,
+        initial_ring: build_initial_ring(config, cluster)?,
         cluster_name: config.cluster.name.clone(),
         is_stored: false,
     })
 }
 
 /// Gets the ring from a member, for a node that has none on disk. Returns `None` if the node is a founder.
-fn join_unless_founding(
+fn join_unless_bootstrapping(
     config: &NodeConfig,
     joiner: &Joiner,
     membership_file: &MembershipFile,
@@ -211,20 +211,20 @@ pub(super) fn adopt_join_response(
     let invalid_response = |error: &dyn std::fmt::Display| ServeError::JoinFailed {
         problems: vec![format!("the response is invalid: {error}")],
     };
-    let founding = Ring::from_bytes(&welcome.ring).map_err(|error| invalid_response(&error))?;
+    let initial_ring = Ring::from_bytes(&welcome.ring).map_err(|error| invalid_response(&error))?;
     let cluster_config =
         ClusterConfig::from_bytes(&welcome.config).map_err(|error| invalid_response(&error))?;
     cluster_config
         .check_version()
         .map_err(|error| ServeError::config(&format!("this node has not joined: {error}")))?;
     let bootstrap = Bootstrap {
-        founding,
+        initial_ring,
         cluster_name: welcome.cluster_name,
         is_stored: false,
     };
     let mut writes = bootstrap.pending_writes();
     writes.push(meta_write(META_MEMBERS_KEY, welcome.members));
-    if cluster_config.epoch != bootstrap.founding.epoch() {
+    if cluster_config.epoch != bootstrap.initial_ring.epoch() {
         writes.push(meta_write(META_CONFIG_KEY, welcome.config));
         writes.extend(store_directory_version(cluster_config.version));
     }
@@ -242,7 +242,7 @@ const fn ring_seed(cluster: u128) -> u32 {
     cluster as u32
 }
 
-fn founding_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError> {
+fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError> {
     let members = config.members.iter().map(MemberConfig::member);
     let mut members = members
         .collect::<Result<Vec<_>, _>>()
@@ -255,7 +255,7 @@ fn founding_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError>
         );
     }
     let partitions = Partitions::new(config.cluster.partitions).expect("it is validated");
-    let ring = Ring::founding(
+    let ring = Ring::initial(
         members,
         partitions,
         ring_seed(cluster),
@@ -287,9 +287,9 @@ fn from_configured_members(
     engine: &DiskEngine,
     cluster: u128,
 ) -> Result<Bootstrap, ServeError> {
-    let founding = founding_ring(config, cluster)?;
-    let bootstrap = |founding, stored| Bootstrap {
-        founding,
+    let initial_ring = build_initial_ring(config, cluster)?;
+    let bootstrap = |initial_ring, stored| Bootstrap {
+        initial_ring,
         cluster_name: config.cluster.name.clone(),
         is_stored: stored,
     };
@@ -297,20 +297,20 @@ fn from_configured_members(
     // `members` then lists only the founders, so it is not compared with the ring.
     let changed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
-        return Ok(bootstrap(founding, changed));
+        return Ok(bootstrap(initial_ring, changed));
     };
-    if ring.seed() != founding.seed() {
+    if ring.seed() != initial_ring.seed() {
         // The data directory belongs to another cluster, and `identity::for_startup` will refuse it.
-        return Ok(bootstrap(founding, true));
+        return Ok(bootstrap(initial_ring, true));
     }
     let mut differences = Vec::new();
-    if ring.partitions() != founding.partitions() {
+    if ring.partitions() != initial_ring.partitions() {
         differences.push("cluster.partitions".to_owned());
     }
-    if ring.replicas_max() != founding.replicas_max() {
+    if ring.replicas_max() != initial_ring.replicas_max() {
         differences.push("cluster.replicas_max".to_owned());
     }
-    for member in founding.members() {
+    for member in initial_ring.members() {
         // Compare only site, zone and weight, because a member's address may change.
         let same = |known: &Member| {
             (&known.site, &known.zone, known.weight) == (&member.site, &member.zone, member.weight)
@@ -320,7 +320,7 @@ fn from_configured_members(
         }
     }
     for member in ring.members() {
-        if founding.member(member.id).is_none() {
+        if initial_ring.member(member.id).is_none() {
             differences.push(format!("member {}", member.name));
         }
     }

@@ -118,8 +118,8 @@ pub(super) fn boot(
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
     let discovered =
         bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &membership_file, welcome)?;
-    let founded_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
-    let founding = rejoin::founding(&config.data_dir, founded_ms)?;
+    let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
+    let bootstrap_info = rejoin::bootstrap_info(&config.data_dir, bootstrap_ms)?;
     let writes = discovered.pending_writes().into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !membership_file.exists() {
@@ -130,7 +130,7 @@ pub(super) fn boot(
             .map_err(|error| error.into_serve_error(config))?;
     let ring = match stored_ring.config() {
         Some(cluster_config) => Arc::new(cluster_config.read_ring()),
-        None => Arc::new(discovered.founding.clone()),
+        None => Arc::new(discovered.initial_ring.clone()),
     };
     tracing::info!(
         name = config.name,
@@ -143,7 +143,7 @@ pub(super) fn boot(
     );
     let options = Options {
         me: me.id,
-        ring: Arc::new(discovered.founding),
+        initial_ring: Arc::new(discovered.initial_ring),
         stored_ring,
         cluster_id: cluster,
         cluster_name: discovered.cluster_name,
@@ -163,7 +163,7 @@ pub(super) fn boot(
     });
     let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
     Ok(BootedNode {
-        process: ProcessIdentity::new(u64::from_le_bytes(random()?), me.address, founding),
+        process: ProcessIdentity::new(u64::from_le_bytes(random()?), me.address, bootstrap_info),
         connection_limits,
         node,
         engine,
@@ -203,8 +203,8 @@ fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usiz
 
 /// The addresses of members that can tell this node about the cluster.
 fn seed_addresses(config: &NodeConfig) -> Vec<String> {
-    let founders = config.members.iter();
-    let others = founders.filter(|member| member.name != config.name);
+    let initial_members = config.members.iter();
+    let others = initial_members.filter(|member| member.name != config.name);
     let others = others.map(|member| member.address.clone());
     config.join.iter().cloned().chain(others).collect()
 }

@@ -30,14 +30,14 @@ use super::bootstrap::adopt_join_response;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
     dev::partition::NetworkPartition,
-    host::split_brain::{ClusterClaim, EvictionReason, Founding},
+    host::split_brain::{ClusterClaim, EvictionReason, BootstrapInfo},
     quic::join::Joiner,
 };
 
 /// Holds a [`ClusterClaim`].
 const CLAIM_FILE: &str = "second-cluster.toml";
-/// Holds the [`Founding`].
-const FOUNDING_FILE: &str = "founding.toml";
+/// Holds the [`BootstrapInfo`].
+const BOOTSTRAP_FILE: &str = "founding.toml";
 /// Holds the reason why this directory was refused as a clone. Without it, a supervisor would restart the
 /// clone until the original happens to be down.
 const CLONE_FILE: &str = "refused-clone";
@@ -68,13 +68,13 @@ pub(super) fn reject_clone(dir: &Path) -> Result<(), ServeError> {
     read_if_exists(&file)?.map_or(Ok(()), |reason| Err(ServeError::DuplicateNode { reason, file }))
 }
 
-/// Returns the directory's [`Founding`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
-pub(super) fn founding(dir: &Path, at_ms: Option<u64>) -> Result<Founding, ServeError> {
-    let file = dir.join(FOUNDING_FILE);
+/// Returns the directory's [`BootstrapInfo`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
+pub(super) fn bootstrap_info(dir: &Path, at_ms: Option<u64>) -> Result<BootstrapInfo, ServeError> {
+    let file = dir.join(BOOTSTRAP_FILE);
     if at_ms.is_some() {
         write_toml(
             &file,
-            &Founding {
+            &BootstrapInfo {
                 at_ms,
                 keeps_cluster: false,
             },
@@ -128,8 +128,8 @@ pub(super) fn resolve_cluster_claim(
         adopt_join_response(config, engine, welcome)?;
     }
     write_toml(
-        &dir.join(FOUNDING_FILE),
-        &Founding {
+        &dir.join(BOOTSTRAP_FILE),
+        &BootstrapInfo {
             at_ms: None,
             keeps_cluster,
         },

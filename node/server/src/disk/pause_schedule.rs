@@ -33,7 +33,7 @@ mod tests {
     fn each_member_gets_a_turn_and_no_two_begin_within_fifteen_seconds() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
-        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
         let seconds = |member: &Member| -> Vec<u64> {
             let is_its = |second: &u64| is_turn_to_reopen(&ring, member.id, second * 1_000);
             (0..60).filter(is_its).collect()

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::{
-    cluster::lineage::{EarlierClusterWitness, witness_of_earlier_cluster},
+    cluster::double_bootstrap::{EarlierClusterWitness, witness_of_earlier_cluster},
     message::Principal,
 };
 use quorate_ring::NodeId;
@@ -27,7 +27,7 @@ pub(crate) struct ProcessIdentity {
     /// See [`PeerHello::process`].
     pub(crate) id: u64,
     address: String,
-    founding: Founding,
+    bootstrap_info: BootstrapInfo,
     /// The time and the witness of the last claim that has not stopped this node.
     last_claim: Mutex<Option<(Instant, String)>>,
     eviction: OnceLock<EvictionReason>,
@@ -36,7 +36,7 @@ pub(crate) struct ProcessIdentity {
 /// What a data directory records about the founding of its cluster.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Founding {
+pub(crate) struct BootstrapInfo {
     /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from
     /// 0.3.0.
     pub(crate) at_ms: Option<u64>,
@@ -66,11 +66,11 @@ pub(crate) enum EvictionReason {
 }
 
 impl ProcessIdentity {
-    pub(crate) const fn new(id: u64, address: String, founding: Founding) -> Self {
+    pub(crate) const fn new(id: u64, address: String, bootstrap_info: BootstrapInfo) -> Self {
         Self {
             id,
             address,
-            founding,
+            bootstrap_info,
             last_claim: Mutex::new(None),
             eviction: OnceLock::new(),
         }
@@ -81,7 +81,7 @@ impl ProcessIdentity {
     }
 
     fn is_cluster_young(&self, now_ms: u64) -> bool {
-        let age = self.founding.at_ms.and_then(|at| now_ms.checked_sub(at));
+        let age = self.bootstrap_info.at_ms.and_then(|at| now_ms.checked_sub(at));
         age.is_some_and(|age| Duration::from_millis(age) < YOUNG_CLUSTER_AGE)
     }
 
@@ -127,17 +127,17 @@ impl Host {
             return false;
         };
         // Different names can have the same id.
-        let is_founder = kind == EarlierClusterWitness::Founder
+        let is_initial_member = kind == EarlierClusterWitness::InitialMember
             && config.member(id).is_some_and(|member| member.name == *name);
         let is_young = self.process.is_cluster_young(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
-        if !self.process.founding.keeps_cluster && (is_founder || is_young || is_alone) {
+        if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone) {
             self.evict(EvictionReason::SecondCluster(ClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
-                rejoin_via: Vec::from_iter((is_founder && is_young).then(|| from.to_string())),
+                rejoin_via: Vec::from_iter((is_initial_member && is_young).then(|| from.to_string())),
             }));
         } else {
             *self.process.last_claim() = Some((Instant::now(), witness));

@@ -292,13 +292,13 @@ mod tests {
             .iter()
             .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = Partitions::new(partitions).unwrap();
-        Ring::founding(members.collect(), partitions, 1, 1).unwrap()
+        Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
 
     #[test]
     fn the_receivers_are_the_same_before_and_after_reads_switch() {
         let uuid = |_| NodeUuid::new(1);
-        let stable = ClusterConfig::founding(ring(&["n1"], 64));
+        let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert!(moving_partitions(&stable, &[Placement::new(1)]).is_empty());
         let under_way = stable.begin_change(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
         let before = moving_partitions(&under_way, &[Placement::new(1)]);

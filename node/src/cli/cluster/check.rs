@@ -476,7 +476,7 @@ mod tests {
     fn ring(count: usize) -> Ring {
         let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).unwrap();
         let members = (1..=count).map(member).collect();
-        Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap()
+        Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap()
     }
 
     fn bucket(sloppy: bool, pw: u8) -> BucketInfo {

@@ -56,14 +56,14 @@ pub(crate) struct InitArgs {
 
 /// One node of the new cluster.
 #[derive(Debug)]
-struct Founder {
+struct InitialMember {
     member: MemberConfig,
     host: String,
     listen: SocketAddr,
     http_port: u16,
 }
 
-impl Founder {
+impl InitialMember {
     /// Parses the argument that describes node `number`.
     fn parse(text: &str, number: usize) -> Result<Self, String> {
         let mut parts = text.split(',');
@@ -152,46 +152,46 @@ fn check_host(host: &str) -> Result<(), String> {
 
 impl InitArgs {
     pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
-        let founders = self.check();
-        let founders =
-            founders.map_err(|why| Failure::usage(format!("{why}. Nothing was written")))?;
-        self.write(&founders).map_err(|mut failure| {
+        let initial_nodes = self.check();
+        let initial_nodes =
+            initial_nodes.map_err(|why| Failure::usage(format!("{why}. Nothing was written")))?;
+        self.write(&initial_nodes).map_err(|mut failure| {
             let out = self.out.display();
             failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
             failure
         })?;
-        self.print(&founders, format)
+        self.print(&initial_nodes, format)
     }
 
     /// Checks the arguments and the directory, and returns the nodes.
-    fn check(&self) -> Result<Vec<Founder>, String> {
+    fn check(&self) -> Result<Vec<InitialMember>, String> {
         pki::check_name(&self.cluster_name).map_err(|failure| failure.message)?;
         self.alias.iter().try_for_each(|host| check_host(host))?;
-        let mut founders: Vec<Founder> = Vec::new();
+        let mut initial_nodes: Vec<InitialMember> = Vec::new();
         for (number, text) in (1..).zip(&self.founders) {
-            let new = Founder::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
+            let new = InitialMember::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
             let MemberConfig { name, address, .. } = &new.member;
-            if founders.iter().any(|old| old.member.address == *address) {
+            if initial_nodes.iter().any(|old| old.member.address == *address) {
                 return Err(format!("two nodes have the address {address}"));
             }
-            if founders.iter().any(|old| old.member.name == *name) {
+            if initial_nodes.iter().any(|old| old.member.name == *name) {
                 return Err(format!("two nodes are named {name}: add ,name=NAME to one"));
             }
-            let shares_port = |old: &Founder| {
+            let shares_port = |old: &InitialMember| {
                 let is_same_ip =
                     old.listen.ip() == new.listen.ip() && !new.listen.ip().is_unspecified();
                 old.http_port == new.http_port
                     && (is_same_ip || old.host.eq_ignore_ascii_case(&new.host))
             };
-            if founders.iter().any(shares_port) {
-                let Founder {
+            if initial_nodes.iter().any(shares_port) {
+                let InitialMember {
                     host, http_port, ..
                 } = new;
                 return Err(format!(
                     "two nodes on {host} have the HTTP port {http_port}: add ,http=PORT"
                 ));
             }
-            founders.push(new);
+            initial_nodes.push(new);
         }
         let has_site = |text: &String| text.contains(",site=");
         if let Some(text) = self.founders.iter().find(|text| !has_site(text))
@@ -201,8 +201,8 @@ impl InitArgs {
                 "{text} has no site, but other nodes have one: add ,site=SITE"
             ));
         }
-        for founder in &founders {
-            let config = NodeConfig::parse(&self.config(founder, &founders), &self.out);
+        for node in &initial_nodes {
+            let config = NodeConfig::parse(&self.config(node, &initial_nodes), &self.out);
             let config = config.map_err(|error| error.to_string())?;
             config.validate().map_err(|problems| problems.to_string())?;
         }
@@ -212,13 +212,13 @@ impl InitArgs {
                 "{out} is not empty and may contain a cluster's private keys: use another --out"
             )),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{out}: {error}")),
-            Ok(None) | Err(_) => Ok(founders),
+            Ok(None) | Err(_) => Ok(initial_nodes),
         }
     }
 
     /// Returns the host names and addresses under which a node is reached.
-    fn hosts(&self, founder: &Founder) -> Vec<String> {
-        [&founder.host]
+    fn hosts(&self, node: &InitialMember) -> Vec<String> {
+        [&node.host]
             .into_iter()
             .chain(&self.alias)
             .cloned()
@@ -226,11 +226,11 @@ impl InitArgs {
     }
 
     /// Returns the `node.toml` of one node.
-    fn config(&self, founder: &Founder, all: &[Founder]) -> String {
-        let name = &founder.member.name;
-        let listen = founder.listen;
-        let http = SocketAddr::new(listen.ip(), founder.http_port);
-        let hosts = self.hosts(founder).into_iter();
+    fn config(&self, node: &InitialMember, all: &[InitialMember]) -> String {
+        let name = &node.member.name;
+        let listen = node.listen;
+        let http = SocketAddr::new(listen.ip(), node.http_port);
+        let hosts = self.hosts(node).into_iter();
         let names = config_text::list(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
         let data_dir = toml::Value::from(self.data_dir.as_str());
         let members: String = all
@@ -249,16 +249,16 @@ impl InitArgs {
         )
     }
 
-    fn write(&self, founders: &[Founder]) -> Result<(), Failure> {
+    fn write(&self, initial_nodes: &[InitialMember]) -> Result<(), Failure> {
         let ca = self.out.join("ca");
         pki::create_ca(&ca, &self.cluster_name, None)?;
-        for founder in founders {
-            let name = &founder.member.name;
+        for node in initial_nodes {
+            let name = &node.member.name;
             let home = self.out.join(name);
-            pki::issue_node(&ca, &self.hosts(founder), &home.join("tls"), name, None)?;
+            pki::issue_node(&ca, &self.hosts(node), &home.join("tls"), name, None)?;
             pki::write_new(
                 &home.join("node.toml"),
-                &self.config(founder, founders),
+                &self.config(node, initial_nodes),
                 0o644,
             )?;
         }
@@ -270,39 +270,39 @@ impl InitArgs {
         )?;
         // The nodes of a profile must be in one site.
         let profile = |site: &str| {
-            let own = founders.iter().filter(|node| node.member.site == site);
+            let own = initial_nodes.iter().filter(|node| node.member.site == site);
             config_text::profile(own.map(|node| &node.member.address))
         };
-        let sites: BTreeSet<_> = founders.iter().map(|node| &node.member.site).collect();
+        let sites: BTreeSet<_> = initial_nodes.iter().map(|node| &node.member.site).collect();
         for site in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(site));
             pki::write_new(&self.out.join(format!("client-{site}.toml")), &text, 0o644)?;
         }
         pki::write_new(
             &self.out.join(PROFILE_FILE),
-            &profile(&founders[0].member.site),
+            &profile(&initial_nodes[0].member.site),
             0o644,
         )
     }
 
-    fn print(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
+    fn print(&self, initial_nodes: &[InitialMember], format: OutputFormat) -> Result<(), Failure> {
         let ca = self.out.join("ca");
         let profile = self.out.join(PROFILE_FILE);
         if format == OutputFormat::Json {
-            let node = |Founder { member, .. }: &Founder| {
+            let node = |InitialMember { member, .. }: &InitialMember| {
                 let dir = self.out.join(&member.name);
                 json!({
                     "name": member.name, "address": member.address, "site": member.site,
                     "zone": member.zone, "dir": dir.to_string_lossy(),
                 })
             };
-            let nodes: Vec<_> = founders.iter().map(node).collect();
+            let nodes: Vec<_> = initial_nodes.iter().map(node).collect();
             let ca = ca.to_string_lossy();
             let profile = profile.to_string_lossy();
             return line(&json!({ "ca": ca, "profile": profile, "nodes": nodes }).to_string());
         }
         line("Copy each directory to its host, and run `quorate serve --config node.toml` in it:")?;
-        for Founder { member, .. } in founders {
+        for InitialMember { member, .. } in initial_nodes {
             let home = self.out.join(&member.name);
             line(&format!("  {}  {}", home.display(), member.address))?;
         }
@@ -343,7 +343,7 @@ mod tests {
             ),
             ("db,zone=a,name=x", "x", "db:7400", "[::]:7400", 8400),
         ] {
-            let node = Founder::parse(text, 2).unwrap();
+            let node = InitialMember::parse(text, 2).unwrap();
             assert_eq!((&*node.member.name, &*node.member.address), (name, address));
             assert_eq!(
                 (&*node.listen.to_string(), node.http_port),
@@ -362,7 +362,7 @@ mod tests {
             "db,name=..",
             "db,weight=0",
         ] {
-            assert!(Founder::parse(text, 1).is_err(), "{text}");
+            assert!(InitialMember::parse(text, 1).is_err(), "{text}");
         }
     }
 }

@@ -49,12 +49,12 @@ fn grown_from_one_node() -> DevCluster {
     dev
 }
 
-/// Kills all three nodes, and lets successors of `founders` acknowledge a write in a second cluster.
-fn found_again(dev: &DevCluster, founders: &[u16]) {
+/// Kills all three nodes, and lets successors of `initial_members` acknowledge a write in a second cluster.
+fn bootstrap_again(dev: &DevCluster, initial_members: &[u16]) {
     for number in 1..=3 {
         dev.node("kill", number);
     }
-    for &number in founders {
+    for &number in initial_members {
         fs::remove_dir_all(data_dir(dev, number)).unwrap();
         fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
         dev.node("start", number);
@@ -77,7 +77,7 @@ fn wait_until_rejoined(dev: &DevCluster, number: u16) {
 fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowledged() {
     let dev = grown_from_one_node();
     let before = data_dir_id(&dev, "n1");
-    found_again(&dev, &[1]);
+    bootstrap_again(&dev, &[1]);
     dev.node("start", 2);
     wait_until("n1 stops", || !dev.is_running(1));
     dev.node("start", 3);
@@ -104,7 +104,7 @@ fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowl
 #[test]
 fn a_kept_cluster_only_warns_of_further_claims() {
     let dev = grown_from_one_node();
-    found_again(&dev, &[1]);
+    bootstrap_again(&dev, &[1]);
     dev.node("start", 2);
     wait_until("n1 stops", || !dev.is_running(1));
     for arguments in ["node1/node.toml --keep-cluster", "node1/node.toml"] {
@@ -124,7 +124,7 @@ fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
     let dev = DevCluster::start();
     dev.retry(&words("put default old tea --w 3"));
     dev.wait_until_settled();
-    found_again(&dev, &[1, 2]);
+    bootstrap_again(&dev, &[1, 2]);
     dev.node("kill", 2);
     fs::write(data_dir(&dev, 2).join("founding.toml"), "at_ms = 0").unwrap();
     dev.node("start", 2);

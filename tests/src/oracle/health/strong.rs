@@ -216,9 +216,9 @@ impl World {
         let numbers = voters
             .iter()
             .filter_map(|voter| self.node_indexes.get(&voter.node));
-        let is_founding =
+        let is_bootstrapping =
             self.rings.newest().directory(self.processes[node].id) == Some(NodeUuid::ANY);
         2 * numbers.copied().filter(responds).count() <= voters.len()
-            && (is_founding || self.processes[node].is_site_only)
+            && (is_bootstrapping || self.processes[node].is_site_only)
     }
 }

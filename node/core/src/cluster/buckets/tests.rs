@@ -12,19 +12,19 @@ const B: NodeId = NodeId::new(2);
 pub(crate) fn ring_for(replicas_max: u8) -> Ring {
     let member = quorate_ring::Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
     let partitions = quorate_ring::Partitions::new(8).unwrap();
-    Ring::founding(vec![member], partitions, 0, replicas_max).unwrap()
+    Ring::initial(vec![member], partitions, 0, replicas_max).unwrap()
 }
 
 #[test]
 fn the_default_bucket_exists_from_the_start_and_stays() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
     assert!(catalogue.drop_bucket(DEFAULT_BUCKET).is_err());
 }
 
 #[test]
 fn the_mode_is_chosen_at_creation_and_stays() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     assert!(!catalogue.needs_timestamps());
     let mode = |mode| BucketOptions {
         mode: Some(mode),
@@ -46,7 +46,7 @@ fn the_mode_is_chosen_at_creation_and_stays() {
 
 #[test]
 fn a_name_created_again_means_other_keys() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions::default();
     catalogue.create(A, "b", &options, &ring_for(5)).unwrap();
     let first = catalogue.find("b").unwrap().id;
@@ -63,7 +63,7 @@ fn a_name_created_again_means_other_keys() {
 
 #[test]
 fn buckets_that_are_made_and_dropped_leave_nothing() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions::default();
     let mut away = None;
     let mut ids = Vec::new();
@@ -87,7 +87,7 @@ fn buckets_that_are_made_and_dropped_leave_nothing() {
 
 #[test]
 fn as_many_buckets_as_may_be_fit_into_a_configuration() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     for at in 1..BUCKETS_MAX {
         let name = format!("{at:0>64}");
         let options = BucketOptions {
@@ -103,7 +103,7 @@ fn as_many_buckets_as_may_be_fit_into_a_configuration() {
 
 #[test]
 fn bytes_come_back_and_damage_is_refused() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     catalogue
         .create(A, "b", &BucketOptions::default(), &ring_for(5))
         .unwrap();
@@ -115,7 +115,7 @@ fn bytes_come_back_and_damage_is_refused() {
 
 #[test]
 fn quorums_out_of_range_are_refused() {
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions {
         r: Some(4),
         ..BucketOptions::default()
@@ -147,7 +147,7 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 
 #[test]
 fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     catalogue.advance_history(RingEpoch::new(3), 5_000);
     assert_eq!(
         create_strong(&mut catalogue, "locks", Some(1 << 51)),
@@ -165,7 +165,7 @@ fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
 
 #[test]
 fn a_forced_change_reuses_no_id_of_the_lost_majority() {
-    let mut survivor = Catalogue::founding(3);
+    let mut survivor = Catalogue::initial(3);
     let mut lost = survivor.clone();
     create_strong(&mut lost, "unknown", None);
     survivor.record_forced_change(RingEpoch::new(3));
@@ -175,7 +175,7 @@ fn a_forced_change_reuses_no_id_of_the_lost_majority() {
 
 #[test]
 fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     catalogue.advance_history(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
     forced.record_forced_change(RingEpoch::new(3));
@@ -198,7 +198,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
 
 #[test]
 fn a_small_floor_stays_above_the_collected_versions() {
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     create_strong(&mut catalogue, "locks", None);
     catalogue.advance_history(RingEpoch::new(9), 0);
     let options = BucketOptions {
@@ -213,7 +213,7 @@ fn a_small_floor_stays_above_the_collected_versions() {
 
 #[test]
 fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     create_strong(&mut catalogue, "locks", None);
     catalogue.advance_history(RingEpoch::new(1_000_000), u64::MAX);
     assert!(catalogue.raise_floors());
@@ -228,7 +228,7 @@ fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
 #[test]
 fn two_clusters_share_no_bucket_id() {
     let [first, second] = [1 << 20, u64::MAX].map(|random| {
-        let mut catalogue = Catalogue::founding(3);
+        let mut catalogue = Catalogue::initial(3);
         catalogue.ensure_incarnation(random);
         create_strong(&mut catalogue, "locks", None);
         catalogue.find("locks").unwrap().id
@@ -240,7 +240,7 @@ fn two_clusters_share_no_bucket_id() {
 fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
     use quorate_wire::bulk_load::{LoadChange, generation_name};
 
-    let mut catalogue = Catalogue::founding(5);
+    let mut catalogue = Catalogue::initial(5);
     let change = |catalogue: &mut Catalogue, change| {
         catalogue
             .change_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))

@@ -311,8 +311,8 @@ mod tests {
     ) -> Vec<String> {
         let names = ["n1", "n2", "n3"];
         let members = names.map(member).to_vec();
-        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
-        let config = ClusterConfig::founding(ring);
+        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         for (name, change) in changes {
             staged.stage(NodeId::of_name(name), change);

@@ -125,7 +125,7 @@ mod tests {
         let names = ["a", "b", "c", "d", "e"];
         let members = names.map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = Partitions::new(64).unwrap();
-        let ring = Ring::founding(members.to_vec(), partitions, 1, 5).unwrap();
+        let ring = Ring::initial(members.to_vec(), partitions, 1, 5).unwrap();
         let ids = names.map(NodeId::of_name);
         for n in 1..=5_u8 {
             let mut leaves = 0_u64;

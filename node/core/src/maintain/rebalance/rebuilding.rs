@@ -28,7 +28,7 @@ use crate::{
 
 /// How long a new cluster waits for all initial members to announce their data directory UUIDs.
 /// After that, only the known UUIDs are proposed for the cluster configuration.
-const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
+const INITIAL_MEMBERS_WAIT: Duration = Duration::from_secs(3);
 
 /// Takes the next step towards a cluster configuration that lists this node's data directory as
 /// valid, rebuilding the directory from other replicas if necessary.
@@ -74,7 +74,7 @@ pub(crate) fn drive_rebuild(
         let note = format!("{} is being rebuilt", cx.cluster.name(me));
         Some(raise_version_floors(cx, config.with_suspended(&[me], note)))
     } else {
-        name_founders(cx, agreement, directory)
+        config_with_initial_uuids(cx, agreement, directory)
     };
     if let Some(next) = next
         && !agreement.is_proposing()
@@ -84,7 +84,7 @@ pub(crate) fn drive_rebuild(
 }
 
 /// Returns the configuration that names the data directories of a new cluster, once this node may propose it.
-fn name_founders(
+fn config_with_initial_uuids(
     cx: &Cx<'_>,
     agreement: &mut Agreement,
     directory: &DirectoryState,
@@ -97,7 +97,7 @@ fn name_founders(
         let own = (node == cx.cluster.me).then(|| cx.replica.identity().uuid);
         match own.or_else(|| directory.only_uuid_of(node)) {
             Some(uuid) => voters.push(Voter { node, uuid }),
-            None => delay = FOUNDERS_WAIT,
+            None => delay = INITIAL_MEMBERS_WAIT,
         }
     }
     (agreement.await_turn(cx, delay) && !voters.is_empty() && !agreement.is_proposing()).then(|| {

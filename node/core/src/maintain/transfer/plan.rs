@@ -252,7 +252,7 @@ mod tests {
     fn refill_pulls_overlapping_gaps_once() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
-        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
         let plan = |gaps: &[Gap]| refill(&ring, NodeId::of_name("n1"), &[Placement::new(3)], gaps);
         let overlapping = [Gap::new(5, 20), Gap::new(1, 9), Gap::new(6, 7)];
         assert_eq!(plan(&overlapping), plan(&[Gap::new(1, 20)]));
@@ -263,8 +263,8 @@ mod tests {
     fn the_member_that_stays_alone_pulls_everything_from_those_that_leave() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
-        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
-        let config = ClusterConfig::founding(ring);
+        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         for name in ["n2", "n3"] {
             staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));

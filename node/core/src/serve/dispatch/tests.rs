@@ -300,7 +300,7 @@ fn nobody_reads_contents_that_are_being_deleted() {
     let get = fixture.get("k", 2);
     let config = fixture.config();
     let epoch = config.epoch;
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     let mut change = |change| {
         catalogue
             .change_loads(node(1), "default", &change, epoch)

@@ -54,7 +54,7 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
     let config = fixture.config();
     let uuid = |_| NodeUuid::ANY;
     let members = (1..=9).map(member).collect();
-    let ring = Ring::founding(members, config.ring.partitions(), 7, 9).unwrap();
+    let ring = Ring::initial(members, config.ring.partitions(), 7, 9).unwrap();
     let config = config.begin_change(ring, Vec::new(), String::new(), uuid);
     let config = config.switch_reads(uuid).complete_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();

@@ -310,7 +310,7 @@ mod tests {
             .iter()
             .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = Partitions::new(partitions).unwrap();
-        Ring::founding(members.collect(), partitions, 1, 1).unwrap()
+        Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let old = NodeId::of_name("n1");
         let new = NodeId::of_name("n2");
         let uuid = |_| NodeUuid::new(1);
-        let stable = ClusterConfig::founding(ring(&["n1"], 64));
+        let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert_eq!(
             count_partitions(&stable, old, &[Placement::new(1)]),
             [64, 0, 0]
@@ -340,7 +340,7 @@ mod tests {
     fn bytes_received_only_rise_and_peers_that_left_are_forgotten() {
         let mut registry = Registry::with_prefix("quorate");
         let cluster = ClusterMetrics::new(&mut registry);
-        let config = ClusterConfig::founding(ring(&["n1"], 64));
+        let config = ClusterConfig::initial(ring(&["n1"], 64));
         let mut now = ClusterState {
             are_peers_upgraded: true,
             config: &config,

@@ -202,7 +202,7 @@ impl RestoreArgs {
                 .buckets
                 .iter()
                 .any(|part| incarnation(&part.settings) == here);
-        let is_refounded = !is_original && manifest.cluster == Manifest::cluster_of(client);
+        let is_recreated = !is_original && manifest.cluster == Manifest::cluster_of(client);
         let is_whole = self.bucket.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
@@ -217,7 +217,7 @@ impl RestoreArgs {
         for BucketInfo { name, .. } in client.admin().buckets().await? {
             // An operator may have tried the successor of a lost cluster with a bucket of another name.
             if is_new
-                && (!is_refounded
+                && (!is_recreated
                     || manifest.bucket(&name).is_some()
                     || access::may_grant_bucket(saved, &name))
             {
@@ -226,7 +226,7 @@ impl RestoreArgs {
         }
         let scope = if self.grants || is_new {
             AccessScope::Everything
-        } else if is_whole || is_refounded {
+        } else if is_whole || is_recreated {
             AccessScope::Revocations
         } else {
             AccessScope::Nothing

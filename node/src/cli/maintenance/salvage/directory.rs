@@ -196,7 +196,7 @@ fn read(
     is_identified: bool,
     send: impl Fn(Vec<QuarantineRow>) -> io::Result<()>,
 ) -> io::Result<SalvageReport> {
-    let catalogue = catalogue(store).unwrap_or_else(|| Catalogue::founding(1));
+    let catalogue = catalogue(store).unwrap_or_else(|| Catalogue::initial(1));
     let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH);
     let since_ms = modified.unwrap_or_default().as_secs() * 1_000;
     let mut buckets = BTreeMap::new();
@@ -319,7 +319,7 @@ impl BucketSelection {
         report: &mut SalvageReport,
     ) -> Destination {
         // The default bucket has the same id in every cluster.
-        let is_unique = is_identified || Catalogue::founding(1).name(id).is_none();
+        let is_unique = is_identified || Catalogue::initial(1).name(id).is_none();
         let same = self
             .cluster_buckets
             .iter()

@@ -474,7 +474,7 @@ mod tests {
         corrupt: u32,
         width: usize,
     ) -> (Vec<RecordKey>, usize, usize) {
-        let catalogue = Catalogue::founding(3);
+        let catalogue = Catalogue::initial(3);
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
         let mut hasher = RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1));

@@ -14,7 +14,7 @@ use crate::{cluster::buckets::tests::ring_for, message::ring::ConfirmEpoch};
 fn race_bucket_drop(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     let options = BucketOptions::default();
     catalogue
         .create(node(2), "carts", &options, &ring_for(3))
@@ -107,7 +107,7 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
 #[test]
 fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
     let mut fixture = Fixture::new(3);
-    let mut catalogue = Catalogue::founding(3);
+    let mut catalogue = Catalogue::initial(3);
     catalogue
         .create(node(2), "carts", &BucketOptions::default(), &ring_for(3))
         .unwrap();

@@ -78,11 +78,11 @@ fn a_lone_founder_reports_no_unfinished_upgrade() {
 }
 
 #[test]
-fn unfinalized_configuration_stops_a_new_founder_but_not_a_member_that_is_ahead() {
-    let mut founder = Fixture::with_verdict(3, None);
-    let mut old = founder.config().with_directories(&[], String::new());
+fn unfinalized_configuration_stops_a_new_initial_member_but_not_a_member_that_is_ahead() {
+    let mut initial_member = Fixture::with_verdict(3, None);
+    let mut old = initial_member.config().with_directories(&[], String::new());
     old.version = ClusterVersion::V1;
-    for (fixture, stops) in [(&mut founder, true), (&mut Fixture::new(3), false)] {
+    for (fixture, stops) in [(&mut initial_member, true), (&mut Fixture::new(3), false)] {
         let before = fixture.read(Table::Meta, META_CONFIG_KEY);
         let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
         fixture.receive(2, Message::Ring { id, message });

@@ -111,7 +111,7 @@ impl ForestFixture {
             rebuilding: false,
             incarnations: Incarnations::default(),
         };
-        let mut catalogue = Catalogue::founding(3);
+        let mut catalogue = Catalogue::initial(3);
         let me = identity.node;
         let options = BucketOptions::default();
         catalogue

@@ -13,7 +13,7 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Voter};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EarlierClusterWitness {
     /// Another founder, which has never taken part in this cluster.
-    Founder,
+    InitialMember,
     /// A node outside the ring.
     Outsider,
 }
@@ -36,7 +36,7 @@ pub fn witness_of_earlier_cluster(
     if config.member(caller).is_none() {
         return Some(EarlierClusterWitness::Outsider);
     }
-    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(EarlierClusterWitness::Founder)
+    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(EarlierClusterWitness::InitialMember)
 }
 
 /// True if `newer` cannot be a successor of `ours`, because it has never named this node's data directory.
@@ -56,7 +56,7 @@ pub(crate) fn is_of_second_cluster(
 #[cfg(test)]
 mod tests {
     use super::{
-        EarlierClusterWitness::{Founder, Outsider},
+        EarlierClusterWitness::{InitialMember, Outsider},
         *,
     };
     use crate::node::fixture::{Fixture, node, shared};
@@ -71,9 +71,9 @@ mod tests {
     }
 
     /// Returns a new cluster that has named the directories of some founders.
-    fn founded(founders: usize, named: &[usize]) -> ClusterConfig {
+    fn bootstrapped(initial_members: usize, named: &[usize]) -> ClusterConfig {
         let named: Vec<_> = named.iter().copied().map(voter).collect();
-        shared(founders)
+        shared(initial_members)
             .cluster
             .config
             .with_directories(&named, String::new())
@@ -83,9 +83,9 @@ mod tests {
     fn only_a_contradiction_proves_an_earlier_cluster() {
         let own = voter(1).uuid;
         let (one, two, all) = (
-            founded(1, &[1]),
-            founded(3, &[1, 2]),
-            founded(3, &[1, 2, 3]),
+            bootstrapped(1, &[1]),
+            bootstrapped(3, &[1, 2]),
+            bootstrapped(3, &[1, 2, 3]),
         );
         let rebuilt = two
             .with_suspended(&[node(1)], String::new())
@@ -93,11 +93,11 @@ mod tests {
         for (case, config, caller, expected, witness) in [
             ("replaced", &one, 2, LOST_DIRECTORY, Some(Outsider)),
             ("rolled back", &one, 2, own, Some(Outsider)),
-            ("two replaced", &two, 3, LOST_DIRECTORY, Some(Founder)),
+            ("two replaced", &two, 3, LOST_DIRECTORY, Some(InitialMember)),
             ("all replaced", &all, 4, LOST_DIRECTORY, Some(Outsider)),
             ("late founder", &two, 3, NodeUuid::ANY, None),
             ("missed a join", &all, 4, own, None),
-            ("wiped", &founded(3, &[]), 2, LOST_DIRECTORY, None),
+            ("wiped", &bootstrapped(3, &[]), 2, LOST_DIRECTORY, None),
             ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),
             ("caller missed a rebuild", &rebuilt, 3, LOST_DIRECTORY, None),
         ] {
@@ -111,7 +111,7 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.register_directories();
         let before = fixture.config();
-        let second = (0..9).fold(founded(3, &[2, 3]), |config, _| {
+        let second = (0..9).fold(bootstrapped(3, &[2, 3]), |config, _| {
             config.with_access(Vec::new())
         });
         fixture.adopt(&second);
