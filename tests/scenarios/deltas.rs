@@ -282,7 +282,7 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
     let (_, both) = cluster.put_large(a, KEY, None, SMALL_BYTES);
     cluster.wait(50);
     let key = cluster.world.layout.store_keys[0].clone();
-    assert!(cluster.world.processes[b].disk.rot_piece(&key));
+    assert!(cluster.world.processes[b].disk.corrupt_chunk(&key));
     assert!(!replicas_agree(&cluster));
     let corrupt = cluster.world.layout.record_keys[0].clone();
     cluster.world.record_corruption(b, corrupt);
@@ -298,7 +298,7 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
         assert!(
             cluster.world.processes[node]
                 .disk
-                .keys(Table::Pieces)
+                .keys(Table::Chunks)
                 .is_empty()
         );
     }
@@ -318,7 +318,7 @@ fn a_key_that_is_being_written_gets_its_lost_pieces_back() {
     while !cluster.world.processes[a].disk.is_writing(&key) {
         cluster.world.step();
     }
-    assert!(cluster.world.processes[a].disk.rot_piece(&key));
+    assert!(cluster.world.processes[a].disk.corrupt_chunk(&key));
     cluster.world.lose_block(a, KEY);
     cluster.world.processes[a].disk.set_slow(false);
     // No other replica can repair the record.

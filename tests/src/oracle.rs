@@ -49,7 +49,7 @@ pub mod definite_failures;
 pub mod departed_nodes;
 pub mod query_pages;
 pub mod phantom_values;
-pub mod pieces;
+pub mod chunks;
 mod progress;
 mod quorums;
 pub mod rebuilds;

@@ -461,7 +461,7 @@ impl World {
                 return Err(ring::stray_record(&self.processes[node].name, key, self.now));
             }
         }
-        self.check_pieces()?;
+        self.check_chunks()?;
         self.check_vacated_sites()?;
         self.check_dropped_buckets()?;
         self.compare_buckets()?;

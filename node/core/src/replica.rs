@@ -432,7 +432,7 @@ impl Replica {
         let mut entries = std::mem::take(&mut self.active_keys);
         for (location, entry) in &mut entries {
             if !entry.writes.is_empty() && matches!(entry.latest, LocalRecord::Present(_)) {
-                entry.invalidate_pieces();
+                entry.invalidate_chunks();
                 self.store_latest_state(io_ids, entry, location, None, <_>::default());
             }
         }
@@ -616,7 +616,7 @@ impl Replica {
             }
             Job::Read | Job::ReadDurable => {
                 entry.was_read = true;
-                next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_pieces();
+                next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_chunks();
                 let result = JobResult::Read(entry.durable.clone());
                 self.job_results.push_back((caller, location.clone(), result));
                 JobWait::No

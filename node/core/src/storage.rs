@@ -15,7 +15,7 @@ pub mod identity;
 pub mod index;
 pub mod json_pointer;
 pub(crate) mod metadata;
-pub mod pieces;
+pub mod chunks;
 pub mod quarantine;
 pub mod ring;
 pub mod scan;

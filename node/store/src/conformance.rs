@@ -12,7 +12,7 @@ use quorate_core::{
     storage::{
         BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
         format::{self, Record},
-        pieces,
+        chunks,
     },
 };
 
@@ -335,7 +335,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTes
     let record = format::encode(&RecordKey::first(0), &Record::of(version_set));
     let engine = subject.engine();
     for key in ["a", "b"] {
-        let writes = pieces::record_writes(bytes(key), Some(&record), [&[][..]].into_iter());
+        let writes = chunks::record_writes(bytes(key), Some(&record), [&[][..]].into_iter());
         engine.commit(&writes, Persist::Now).unwrap();
     }
     assert_eq!(engine.get(Table::Objects, b"a"), Ok(Some(record.clone())));
@@ -347,8 +347,8 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTes
         (vec![(bytes("a"), record.clone())], true)
     );
 
-    let table = Table::Pieces;
-    let key = pieces::keys(b"a", &record).next().unwrap();
+    let table = Table::Chunks;
+    let key = chunks::keys(b"a", &record).next().unwrap();
     engine
         .commit(&[Write::Delete { table, key }], Persist::Now)
         .unwrap();

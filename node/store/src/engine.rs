@@ -12,7 +12,7 @@ use quorate_core::storage::{Table, Unreadable, Write};
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
     /// store has lost (a [gap](quorate_core::storage::gap)). Reads and scans return a record with its
-    /// [pieces](quorate_core::storage::pieces).
+    /// [pieces](quorate_core::storage::chunks).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
     /// Reads keys in order. A scan stops before the first damaged item; it fails only if

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_core::storage::{
     DATA_LOSS_KEY, Table, Unreadable, Write,
     gap::{GAP_PREFIX, Gap},
-    pieces,
+    chunks,
     scan::{bucket_of, token_of},
 };
 use rand::Rng;
@@ -409,7 +409,7 @@ impl Engine for MemoryEngine {
         if value.is_none() && table == Table::Objects {
             self.gaps().try_for_each(|gap| gap.check_absent(key))?;
         }
-        Ok(value.map(|value| self.image.with_pieces(table, key, value)))
+        Ok(value.map(|value| self.image.with_chunks(table, key, value)))
     }
 
     fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
@@ -431,7 +431,7 @@ impl Engine for MemoryEngine {
             }
             Ok(Some((
                 key.clone(),
-                self.image.with_pieces(table, key, value),
+                self.image.with_chunks(table, key, value),
             )))
         })
     }
@@ -476,12 +476,12 @@ impl DiskImage {
     }
 
     /// Returns a stored value, with its pieces if it is a record. Unreadable pieces are left out.
-    fn with_pieces(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
+    fn with_chunks(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
         let get = |table, key: &[u8]| {
             let found = self.table(table).get(key).cloned();
             (!self.is_unreadable(table, key)).then_some(found).ok_or(())
         };
-        let whole = (table == Table::Objects).then(|| pieces::reassemble(key, value.clone(), get));
+        let whole = (table == Table::Objects).then(|| chunks::reassemble(key, value.clone(), get));
         whole
             .and_then(Result::ok)
             .flatten()

@@ -10,7 +10,7 @@ pub(crate) mod source;
 use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, pieces};
+use quorate_core::storage::{Table, chunks};
 
 use self::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
 use crate::disk::key_layout::{engine_key, store_key};
@@ -74,7 +74,7 @@ impl SalvageReader {
             let values: Vec<_> = entries
                 .into_iter()
                 .filter(|(_, entry)| entry.sequence == newest)
-                .filter_map(|(_, entry)| Some(self.with_pieces(table, &key, entry.value?)))
+                .filter_map(|(_, entry)| Some(self.with_chunks(table, &key, entry.value?)))
                 .collect();
             Some((key, values))
         });
@@ -96,7 +96,7 @@ impl SalvageReader {
         self.errors.all()
     }
 
-    fn with_pieces(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
+    fn with_chunks(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
         if table != Table::Objects {
             return head;
         }
@@ -111,7 +111,7 @@ impl SalvageReader {
                 .iter()
                 .find_map(|source| Some(source.get(&key)?.1)))
         };
-        let Ok(record) = pieces::reassemble(key, head.clone(), get);
+        let Ok(record) = chunks::reassemble(key, head.clone(), get);
         record.unwrap_or(head)
     }
 }

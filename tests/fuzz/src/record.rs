@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER;
 use quorate_core::{
     cluster::buckets::Catalogue,
     message::Message,
-    storage::{BucketId, RecordKey, format, pieces},
+    storage::{BucketId, RecordKey, format, chunks},
 };
 use quorate_harness::workspace;
 use quorate_ring::ClusterConfig;
@@ -20,7 +20,7 @@ use crate::{
 
 const KEY: RecordKey = RecordKey::new(1, BucketId(1), Bytes::from_static(b"k"));
 const HEADER_BYTES: usize = 7;
-const FLAG_PIECES: u8 = 0x80;
+const FLAG_CHUNKS: u8 = 0x80;
 
 /// What is decoded survives another encoding. A record can also be merged and expired, and stored after that.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
@@ -38,7 +38,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     }
     let bytes = with_checksums(&KEY, input);
     // The store follows the list of pieces before anything is checked.
-    pieces::keys(b"k", &bytes).for_each(drop);
+    chunks::keys(b"k", &bytes).for_each(drop);
     let (mut record, base) = format::decode_with_base(&KEY, &bytes).ok()?;
     if base.is_empty() {
         assert_eq!(format::encode(&KEY, &record), bytes);
@@ -79,7 +79,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 /// Returns the record with the checksums that fit its content and this key, as far as it has room for them.
 pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
     let mut bytes = record.to_vec();
-    let head = hash_pieces(record, &mut bytes).unwrap_or(record.len());
+    let head = hash_chunks(record, &mut bytes).unwrap_or(record.len());
     if let Some(body) = bytes.get(HEADER_BYTES..head) {
         let numbers = [key.bucket.0, key.key.len() as u64].map(u64::to_le_bytes);
         let crc = crc32c::crc32c(&[numbers.as_flattened(), &key.key, &bytes[..3], body].concat());
@@ -89,19 +89,19 @@ pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
 }
 
 /// Writes the hashes of a record's pieces into its copy. Returns the offset of the first piece.
-fn hash_pieces(record: &[u8], copy: &mut [u8]) -> Option<usize> {
+fn hash_chunks(record: &[u8], copy: &mut [u8]) -> Option<usize> {
     let mut list = record
         .get(HEADER_BYTES..)
-        .filter(|_| record[2] & FLAG_PIECES != 0)?;
+        .filter(|_| record[2] & FLAG_CHUNKS != 0)?;
     let head = list.try_get_u32_le().ok()? as usize;
-    let mut pieces = record.get(head..)?;
+    let mut chunks = record.get(head..)?;
     for _ in 0..list.try_get_u8().ok()? {
         // An input is so short that a length has at most two bytes.
         let mut length = usize::from(list.try_get_u8().ok()?);
         if length >= 0x80 {
             length = length - 0x80 + (usize::from(list.try_get_u8().ok()?) << 7);
         }
-        let hash = xxh3_64(pieces.split_off(..length)?);
+        let hash = xxh3_64(chunks.split_off(..length)?);
         let at = record.len() - list.len();
         list = list.get(8..)?;
         copy[at..at + 8].copy_from_slice(&hash.to_le_bytes());

@@ -36,7 +36,7 @@ use crate::{
     },
     oracle::{
         Violation, CheckResult, SiblingList, availability, resource_limits, causality, conditional_writes, contexts,
-        durability, excuse_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, pieces,
+        durability, excuse_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, chunks,
         read_consistency::PendingRead, sizes,
     },
     process::{CLUSTER_ID, CONTEXT_SECRET},
@@ -187,17 +187,17 @@ impl World {
     }
 
     /// Checks the pieces on every disk. A record that was destroyed by damage may leave its pieces behind.
-    pub(crate) fn check_pieces(&self) -> CheckResult {
+    pub(crate) fn check_chunks(&self) -> CheckResult {
         self.processes
             .iter()
             .enumerate()
             .try_for_each(|(node, process)| {
-                let is_excused = |piece: &Bytes| {
-                    self.excuses_entry(pieces::GUARANTEE, node, |key| {
-                        piece.starts_with(&key.store_key())
+                let is_excused = |chunk: &Bytes| {
+                    self.excuses_entry(chunks::GUARANTEE, node, |key| {
+                        chunk.starts_with(&key.store_key())
                     })
                 };
-                pieces::match_records(process, is_excused, self.now)
+                chunks::match_records(process, is_excused, self.now)
             })
     }
 

@@ -201,7 +201,7 @@ impl World {
             } else {
                 BatchLimits::CROSS_SITE
             };
-            (entries.len(), limits.chunk_records * portions.chunks_listed)
+            (entries.len(), limits.chunk_records * portions.subranges_listed)
         } else {
             return;
         };

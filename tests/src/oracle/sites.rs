@@ -69,7 +69,7 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::DueWork => quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket),
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Pieces are written and deleted with their records.
-        Table::Meta | Table::Trees | Table::Pieces => None,
+        Table::Meta | Table::Trees | Table::Chunks => None,
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
                 && value.starts_with(format)
         }),
         // Rows of derived tables carry no format version.
-        Table::Trees | Table::Pieces | Table::Index | Table::Feed | Table::DueWork => true,
+        Table::Trees | Table::Chunks | Table::Index | Table::Feed | Table::DueWork => true,
     };
     if is_known {
         return Ok(());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_core::storage::{
     Command, Completion, Table, Write,
     gap::Gap,
-    pieces,
+    chunks,
     quarantine::{META_QUARANTINE_KEY, QUARANTINE_PREFIX},
 };
 use quorate_store::{
@@ -384,7 +384,7 @@ impl Disk {
 
     /// Damages one stored object, or one of its pieces; false if it is not there.
     pub fn corrupt(&mut self, key: &Bytes) -> bool {
-        if self.rng.chance(500_000) && self.rot_piece(key) {
+        if self.rng.chance(500_000) && self.corrupt_chunk(key) {
             return true;
         }
         let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate, ValueCorruption::Unreadable]);
@@ -395,7 +395,7 @@ impl Disk {
     /// object here, and a former owner gets none. The real engine drops the block: see `lose_block`.
     pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
         let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate]);
-        self.rng.chance(500_000) && self.rot_piece(key) || self.corrupt_as(key, rot)
+        self.rng.chance(500_000) && self.corrupt_chunk(key) || self.corrupt_as(key, rot)
     }
 
     /// Damages one stored object in this way; false if it is not there.
@@ -411,12 +411,12 @@ impl Disk {
     }
 
     /// Damages the first piece of a stored object; false if it has none.
-    pub fn rot_piece(&mut self, key: &Bytes) -> bool {
+    pub fn corrupt_chunk(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
         let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Remove, ValueCorruption::Unreadable]);
         let engine = self.worker.engine_mut();
-        let first = pieces::keys(key, &record).next();
-        first.is_some_and(|piece| engine.corrupt_key(&mut self.engine_rng, Table::Pieces, &piece, rot))
+        let first = chunks::keys(key, &record).next();
+        first.is_some_and(|chunk| engine.corrupt_key(&mut self.engine_rng, Table::Chunks, &chunk, rot))
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
@@ -496,7 +496,7 @@ mod tests {
 
     #[test]
     fn an_unreadable_piece_hides_no_keys() {
-        let table = Table::Pieces;
+        let table = Table::Chunks;
         let keys = ["a", "b", "c"].map(Bytes::from);
         let puts = keys.clone().map(|key| {
             let value = key.clone();

@@ -308,11 +308,11 @@ impl AntiEntropy {
             return;
         };
         let stats = session.stats;
-        if !session.walked.is_empty() {
+        if !session.subrangeed_leaves.is_empty() {
             let (leaves, until) = pair
                 .backed_off_leaves
                 .get_or_insert_with(|| (BTreeSet::new(), now));
-            leaves.extend(&session.walked);
+            leaves.extend(&session.subrangeed_leaves);
             *until = now.max(*until) + session.read_time * BACKOFF_FACTOR;
         }
         pair.moved_keys += stats.moved_keys;
@@ -379,7 +379,7 @@ impl AntiEntropy {
                 responses::send(cx, from, id, body);
             }
             TreeMessage::AskLeaves { .. }
-            | TreeMessage::AskChunks { .. }
+            | TreeMessage::AskSubranges { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. } => {
                 self.start_response(cx, from, id, message);
@@ -393,7 +393,7 @@ impl AntiEntropy {
             TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
-            | TreeMessage::Chunks { .. }
+            | TreeMessage::Subranges { .. }
             | TreeMessage::Pushed { .. } => {
                 let found = self.sessions.values().find(|s| s.expects_reply(from, id));
                 if let Some(session) = found.map(Session::id) {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum number of chunks in one request.
-pub const ASK_CHUNKS_MAX: usize = 64;
+pub const ASK_SUBRANGES_MAX: usize = 64;
 
 /// How much one request of a comparison may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct BatchLimits {
     /// Merkle leaves in one request.
     pub leaves: usize,
     /// Keys in one listing of leaves, in chunks.
-    pub chunks_listed: usize,
+    pub subranges_listed: usize,
     /// Keys in one batch of records.
     pub batch_keys: usize,
     /// The size at which a batch of records is closed, in bytes.
@@ -36,7 +36,7 @@ impl BatchLimits {
     pub const SAME_SITE: Self = Self {
         branches: 64,
         leaves: 256,
-        chunks_listed: 1,
+        subranges_listed: 1,
         batch_keys: 256,
         batch_bytes: 512 << 10,
     };
@@ -44,7 +44,7 @@ impl BatchLimits {
     pub const CROSS_SITE: Self = Self {
         branches: 1_024,
         leaves: 2_048,
-        chunks_listed: 16,
+        subranges_listed: 16,
         batch_keys: 2_048,
         batch_bytes: 2 << 20,
     };
@@ -218,7 +218,8 @@ pub enum TreeMessage {
     },
     /// Asks for the sums of consecutive ranges of keys (*chunks*) in these leaves, which have too many keys
     /// to list them all.
-    AskChunks {
+    #[serde(rename = "AskChunks")]
+    AskSubranges {
         /// The placement (replication factor) of the buckets whose keys are summed up.
         placement: Placement,
         /// The numbers of the leaves, in ascending order.
@@ -229,7 +230,8 @@ pub enum TreeMessage {
         ends: Vec<Option<RecordKey>>,
     },
     /// The answer to `AskChunks`.
-    Chunks {
+    #[serde(rename = "Chunks")]
+    Subranges {
         /// The sums of the first chunks. Chunks that were too large or unreadable are left out at the end.
         #[serde(rename = "sums")]
         hashes: Vec<u64>,
@@ -283,11 +285,11 @@ impl TreeMessage {
                 });
                 8 + entries.sum::<usize>()
             }
-            Self::AskChunks { leaves, ends, .. } => {
+            Self::AskSubranges { leaves, ends, .. } => {
                 40 + leaves.len() * 5 + ends.iter().flatten().map(record_key).sum::<usize>()
             }
             Self::Agreed { .. } => 10,
-            Self::Chunks { hashes: sizes } => 8 + sizes.len() * 9,
+            Self::Subranges { hashes: sizes } => 8 + sizes.len() * 9,
             Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {

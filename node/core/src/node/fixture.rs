@@ -55,7 +55,7 @@ use crate::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
             incarnation_table::{DirectoryVerdict, META_INCARNATIONS_KEY},
         },
-        pieces,
+        chunks,
         quarantine::QUARANTINE_PREFIX,
         scan::bucket_of,
     },
@@ -508,7 +508,7 @@ impl Fixture {
         if table != Table::Objects {
             return Some(value);
         }
-        pieces::reassemble::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
+        chunks::reassemble::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
     }
 
     /// Returns all keys and values in one table of the simulated disk.

@@ -27,7 +27,7 @@ use crate::{
             strong::Round,
         },
     },
-    storage::{RecordKey, IoId, format::Record, pieces},
+    storage::{RecordKey, IoId, format::Record, chunks},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -415,12 +415,12 @@ impl ActiveKey {
 
     /// Makes the next write store all pieces again, if the key is too busy to check them on disk. Returns
     /// true if so. Otherwise its writes would go on without a piece that the disk has lost.
-    pub(crate) fn invalidate_pieces(&mut self) -> bool {
-        let has_pieces = self
+    pub(crate) fn invalidate_chunks(&mut self) -> bool {
+        let has_chunks = self
             .latest
             .bytes()
-            .is_some_and(|record| pieces::is_chunked(record));
-        let is_unverified = has_pieces && !self.writes.is_empty();
+            .is_some_and(|record| chunks::is_chunked(record));
+        let is_unverified = has_chunks && !self.writes.is_empty();
         if is_unverified {
             self.corrupt_bytes = Some(Bytes::new());
         }

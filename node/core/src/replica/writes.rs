@@ -16,7 +16,7 @@ use super::{
     location::Location,
     io_batch_state::WriteKind,
 };
-use crate::storage::{BucketId, RecordKey, IoId, Write, pieces};
+use crate::storage::{BucketId, RecordKey, IoId, Write, chunks};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
@@ -45,7 +45,7 @@ impl Replica {
                 vec![Write::Put { table, key, value }]
             }
             None if location.is_hint() => vec![Write::Delete { table, key }],
-            Some(_) | None => pieces::record_writes(key, new, entry.possible_disk_records()),
+            Some(_) | None => chunks::record_writes(key, new, entry.possible_disk_records()),
         };
         entry.corrupt_bytes = None;
         if matches!(entry.latest, LocalRecord::Absent) {

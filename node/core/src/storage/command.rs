@@ -43,7 +43,7 @@ pub enum Table {
     /// The hash sums of the Merkle trees' leaves, written in the same batches as the records.
     Trees = 4,
     /// The [pieces](super::pieces) of the records in `Objects`. A read or scan of `Objects` includes them.
-    Pieces = 5,
+    Chunks = 5,
     /// The entries of [secondary indexes](super::index), written in the same batches as the records.
     Index = 6,
     /// The logs of [feeds](super::feed), written in the same batches as the records.
@@ -59,7 +59,7 @@ impl Table {
         Self::Meta,
         Self::Hints,
         Self::Trees,
-        Self::Pieces,
+        Self::Chunks,
         Self::Index,
         Self::Feed,
         Self::DueWork,
@@ -74,7 +74,7 @@ impl Table {
     pub const fn is_derived(self) -> bool {
         match self {
             Self::Trees | Self::Index | Self::Feed | Self::DueWork => true,
-            Self::Objects | Self::Meta | Self::Hints | Self::Pieces => false,
+            Self::Objects | Self::Meta | Self::Hints | Self::Chunks => false,
         }
     }
 }

@@ -27,7 +27,7 @@ use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::AcceptorState;
-use super::pieces::{self, FLAG_PIECES, HEADER_BYTES, MAGIC, RecordLayout};
+use super::chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
@@ -61,14 +61,14 @@ const MODE_PARTIAL_DOCUMENT: u8 = 0x50;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next piece.
-const HAS_PIECE: u8 = 4;
+const HAS_CHUNK: u8 = 4;
 const HAS_CONTENT_TYPE: u8 = 8;
 const HAS_RENEWAL: u8 = 16;
 
 /// A value of this many bytes is a piece if it has siblings, because it will probably outlast a write.
-const SIBLING_PIECE_BYTES: usize = 512;
+const SIBLING_CHUNK_BYTES_MIN: usize = 512;
 /// A value of this many bytes is always a piece. A second read of the disk matters little at this size.
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES_MIN: usize = 32 << 10;
 
 /// Minimum encoded size of a version without its value, in bytes.
 const SIBLING_BYTES_MIN: usize = 36;
@@ -174,12 +174,12 @@ pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
     let EncodedRecord { bytes, head_bytes: head, version_ends: ends } = encode_with_base(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
-    let mut next_piece = head;
+    let mut next_chunk = head;
     for (value, end) in record.version_set.values_mut().zip(ends) {
         match value {
-            Some(value) if is_stored_as_piece(value, siblings) => {
-                next_piece += value.len();
-                *value = bytes.slice(next_piece - value.len()..next_piece);
+            Some(value) if is_stored_as_chunk(value, siblings) => {
+                next_chunk += value.len();
+                *value = bytes.slice(next_chunk - value.len()..next_chunk);
             }
             Some(value) => *value = bytes.slice(end - value.len()..end),
             None => {}
@@ -187,7 +187,7 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
     }
     if state_with_op_page(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
-        recent.reuse_buffer(bytes.slice(next_piece..));
+        recent.reuse_buffer(bytes.slice(next_chunk..));
     }
     bytes
 }
@@ -202,16 +202,16 @@ struct EncodedRecord {
 }
 
 /// True if a value is stored as a piece, in a record with this many siblings.
-const fn is_stored_as_piece(value: &Bytes, siblings: usize) -> bool {
+const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
     value.len()
         >= if siblings > 1 {
-            SIBLING_PIECE_BYTES
+            SIBLING_CHUNK_BYTES_MIN
         } else {
-            PIECE_BYTES
+            CHUNK_BYTES_MIN
         }
 }
 
-fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
+fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
     let stored = siblings.filter(|_| !version_set.rules().computes_version());
@@ -221,7 +221,7 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
         None => version_set.recent_ops().parts().0.clone(),
     };
     let large = values
-        .filter(|value| is_stored_as_piece(value, count))
+        .filter(|value| is_stored_as_chunk(value, count))
         .cloned();
     large
         .chain(Some(page).filter(|page| !page.is_empty()))
@@ -231,7 +231,7 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 /// Encodes a record. `base` is empty unless the record is the outline of a delta.
 fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
     let version_set = &record.version_set;
-    let pieces = pieces_of(version_set);
+    let chunks = chunks_of(version_set);
     let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::vector_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
@@ -246,8 +246,8 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
     // Placeholders: the flags and the checksum are known only after the body is encoded.
     out.put_u8(0);
     out.put_u32_le(0);
-    if !pieces.is_empty() {
-        pieces::put_chunk_list(&mut out, &pieces);
+    if !chunks.is_empty() {
+        chunks::put_chunk_list(&mut out, &chunks);
     }
     let nothing = VersionSet::new();
     let versions = if version_set.rules().computes_version() {
@@ -281,9 +281,9 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
         codec::put_version_vector(&mut out, base);
     }
     let head = out.len();
-    if !pieces.is_empty() {
-        out[2] |= FLAG_PIECES;
-        pieces::append(&mut out, &pieces);
+    if !chunks.is_empty() {
+        out[2] |= FLAG_CHUNKS;
+        chunks::append(&mut out, &chunks);
     }
     let crc = checksum(key, &out[..head]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -294,7 +294,7 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
 fn estimated_size(version_set: &VersionSet) -> usize {
-    let listed = |length| length + if length < SIBLING_PIECE_BYTES { 0 } else { 16 };
+    let listed = |length| length + if length < SIBLING_CHUNK_BYTES_MIN { 0 } else { 16 };
     let values: usize = version_set
         .siblings()
         .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
@@ -389,7 +389,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {
-        Some(value) if is_stored_as_piece(value, version_set.siblings().len()) => HAS_PIECE,
+        Some(value) if is_stored_as_chunk(value, version_set.siblings().len()) => HAS_CHUNK,
         Some(_) => HAS_VALUE,
         None => 0,
     };
@@ -483,7 +483,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     }
     let layout = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
     let head = &bytes[..layout.body.end];
-    if u32::from_le_bytes(crc) != checksum(key, head) || !layout.has_intact_pieces(bytes) {
+    if u32::from_le_bytes(crc) != checksum(key, head) || !layout.has_intact_chunks(bytes) {
         return Err(CorruptRecord::Checksum);
     }
     Ok((flags, layout))
@@ -499,14 +499,14 @@ pub fn decode_with_base(
     bytes: &Bytes,
 ) -> Result<(Record, VersionVector), CorruptRecord> {
     let (flags, layout) = verify_checksums(key, bytes)?;
-    let mut pieces = layout
-        .pieces
+    let mut chunks = layout
+        .chunks
         .into_iter()
-        .map(|piece| bytes.slice(piece.range));
+        .map(|chunk| bytes.slice(chunk.range));
     let mut reader = Reader::new(&bytes[layout.body]);
     let vector = reader.version_vector()?;
-    let siblings = read_siblings(&mut reader, &vector, bytes, &mut pieces)?;
-    let mut page = pieces.next().unwrap_or_default();
+    let siblings = read_siblings(&mut reader, &vector, bytes, &mut chunks)?;
+    let mut page = chunks.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
     let horizon_ms = match flags & FLAG_DEDUP_HORIZON {
         0 => 0,
@@ -528,7 +528,7 @@ pub fn decode_with_base(
     };
     reader.expect_end()?;
     let recent =
-        RecentOps::from_parts(page, tail, horizon_ms).filter(|_| pieces.next().is_none());
+        RecentOps::from_parts(page, tail, horizon_ms).filter(|_| chunks.next().is_none());
     let version_set = recent
         .and_then(|recent| VersionSet::from_parts(mode, siblings, vector, recent))
         .ok_or(Malformed)?;
@@ -544,7 +544,7 @@ fn read_siblings(
     reader: &mut Reader<'_>,
     vector: &VersionVector,
     bytes: &Bytes,
-    pieces: &mut impl Iterator<Item = Bytes>,
+    chunks: &mut impl Iterator<Item = Bytes>,
 ) -> Result<Vec<(Dot, Sibling)>, Malformed> {
     let count = reader.count(SIBLING_BYTES_MIN)?;
     let mut siblings = Vec::with_capacity(count);
@@ -576,13 +576,13 @@ fn read_siblings(
                 let length = reader.count(1)?;
                 Some(bytes.slice_ref(reader.slice(length)?))
             }
-            HAS_PIECE => Some(pieces.next().ok_or(Malformed)?),
+            HAS_CHUNK => Some(chunks.next().ok_or(Malformed)?),
             _ => return Err(Malformed),
         };
         if value
             .as_ref()
-            .is_some_and(|value| is_stored_as_piece(value, count))
-            != (flags & HAS_PIECE != 0)
+            .is_some_and(|value| is_stored_as_chunk(value, count))
+            != (flags & HAS_CHUNK != 0)
         {
             return Err(Malformed);
         }

@@ -12,7 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
 use quorate_wire::QuarantineReason;
 
-use super::{Table, Write, pieces};
+use super::{Table, Write, chunks};
 use crate::model::key::RecordKey;
 
 /// Prefix of the keys of quarantined records in [`Table::Meta`].
@@ -123,8 +123,8 @@ pub fn move_record(
         },
     ];
     if table == Table::Objects {
-        let table = Table::Pieces;
-        writes.extend(pieces::keys(store_key, record).map(|key| Write::Delete { table, key }));
+        let table = Table::Chunks;
+        writes.extend(chunks::keys(store_key, record).map(|key| Write::Delete { table, key }));
     }
     writes
 }

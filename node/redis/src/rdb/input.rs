@@ -97,7 +97,7 @@ impl<R: BufRead> RdbInput<R> {
     }
 
     /// Passes the next `count` bytes to `each`, in pieces.
-    fn pieces(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), RdbError> {
+    fn read_chunks(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), RdbError> {
         while count > 0 {
             let buffer = self.source.fill_buf()?;
             let length = buffer
@@ -116,15 +116,15 @@ impl<R: BufRead> RdbInput<R> {
     }
 
     pub(super) fn skip(&mut self, count: u64) -> Result<(), RdbError> {
-        self.pieces(count, |_| {})
+        self.read_chunks(count, |_| {})
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut array = [0; N];
         let mut filled = 0;
-        self.pieces(N as u64, |piece| {
-            array[filled..filled + piece.len()].copy_from_slice(piece);
-            filled += piece.len();
+        self.read_chunks(N as u64, |chunk| {
+            array[filled..filled + chunk.len()].copy_from_slice(chunk);
+            filled += chunk.len();
         })?;
         Ok(array)
     }
@@ -179,7 +179,7 @@ impl<R: BufRead> RdbInput<R> {
             return self.skip(length).map(|()| None);
         }
         let mut bytes = Vec::new();
-        self.pieces(length, |piece| bytes.extend_from_slice(piece))?;
+        self.read_chunks(length, |chunk| bytes.extend_from_slice(chunk))?;
         Ok(Some(bytes))
     }
 

@@ -4,7 +4,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 /// The most bytes of a string that are encoded at once. A server counts the memory of a value or a published
 /// message, but not that of the copies which thousands of connections would hold.
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// An answer to a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -133,7 +133,7 @@ impl Encoder {
     pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes {
             if !self.bulk_tail.is_empty() {
-                out.put_slice(&self.bulk_tail.split_to(self.bulk_tail.len().min(PIECE_BYTES)));
+                out.put_slice(&self.bulk_tail.split_to(self.bulk_tail.len().min(CHUNK_BYTES)));
                 if self.bulk_tail.is_empty() {
                     out.put_slice(b"\r\n");
                 }
@@ -157,7 +157,7 @@ impl Encoder {
             Reply::Integer(number) => return line(out, b':', &number.to_string()),
             Reply::Double(number) if is_resp3 => return line(out, b',', &format_double(number)),
             Reply::Double(number) => return bulk(out, format_double(number).as_bytes()),
-            Reply::Bulk(bytes) if bytes.len() > PIECE_BYTES => {
+            Reply::Bulk(bytes) if bytes.len() > CHUNK_BYTES => {
                 self.bulk_tail = bytes;
                 return line(out, b'$', &self.bulk_tail.len().to_string());
             }
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_long_string_is_encoded_in_pieces() {
-        let long = "x".repeat(3 * PIECE_BYTES + 1);
+        let long = "x".repeat(3 * CHUNK_BYTES + 1);
         for (version, prefix) in [(2, '*'), (3, '>')] {
             let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);
             let mut encoder = Encoder::new(push, version);
@@ -227,7 +227,7 @@ mod tests {
             while !is_complete {
                 let mut out = BytesMut::new();
                 is_complete = encoder.fill(&mut out, 1);
-                assert!(out.len() <= PIECE_BYTES + 2);
+                assert!(out.len() <= CHUNK_BYTES + 2);
                 all.extend(out);
             }
             let expected = format!("{prefix}2\r\n${}\r\n{long}\r\n:1\r\n", long.len());

@@ -128,7 +128,7 @@ proptest! {
     /// `PROPTEST_CASES=10000000 cargo test -p quorate-redis --release any_bytes` takes minutes.
     #[test]
     fn any_bytes_are_parsed_or_refused(
-        pieces in proptest::collection::vec(
+        chunks in proptest::collection::vec(
             prop_oneof![
                 Just(b"*".to_vec()), Just(b"$".to_vec()), Just(b"\r\n".to_vec()), Just(b"3".to_vec()),
                 Just(b"-1".to_vec()), Just(b"\"".to_vec()), Just(b"GET".to_vec()),
@@ -137,13 +137,13 @@ proptest! {
             0..40,
         )
     ) {
-        let whole = pieces.concat();
+        let whole = chunks.concat();
         let at_once = parse_all(&whole);
         let mut parser = parser(b"");
         let mut commands = Vec::new();
         let mut ended = Ok(());
-        for piece in pieces {
-            parser.buffer().extend_from_slice(&piece);
+        for chunk in chunks {
+            parser.buffer().extend_from_slice(&chunk);
             loop {
                 match parser.next_command() {
                     Ok(Some(words)) => commands.push(words),

@@ -121,7 +121,7 @@ pub(super) fn resolve_cluster_claim(
             joiner.join_with_check(true, |welcome| check_join_response(welcome, joiner.me.id, &claim))?;
         // From here on, the second cluster can no longer be kept.
         write_toml(&file, &claim)?;
-        // `Objects` comes before `Pieces`, which holds parts of its records.
+        // `Objects` comes before `Chunks`, which holds parts of its records.
         for table in Table::ALL {
             quarantine_table(dir, engine, table, now_ms)?;
         }

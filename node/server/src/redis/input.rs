@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES};
 
 /// The most bytes that are read ahead at once.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// How long a stalled connection waits for memory to read ahead. Then the rest of its pipeline is discarded.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -65,9 +65,9 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
     /// Appends the next bytes to `buffer`. Cancel-safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> Result<(), InputEnd> {
-        if let Some((piece, _lease)) = self.buffered.pop_front() {
-            self.buffered_bytes -= memory_cost(&piece);
-            buffer.extend_from_slice(&piece);
+        if let Some((chunk, _lease)) = self.buffered.pop_front() {
+            self.buffered_bytes -= memory_cost(&chunk);
+            buffer.extend_from_slice(&chunk);
             return Ok(());
         }
         self.end.map_or(Ok(()), Err)?;
@@ -125,12 +125,12 @@ impl<R: AsyncRead + Unpin> Input<R> {
                 continue;
             }
             // Thousands of blocked clients wait here, so the buffer is small until there is input.
-            let mut buffer = BytesMut::with_capacity(self.buffered_bytes.clamp(256, PIECE_BYTES));
+            let mut buffer = BytesMut::with_capacity(self.buffered_bytes.clamp(256, CHUNK_BYTES));
             if let Ok(1..) = self.stream.read_buf(&mut buffer).await {
-                let piece = Bytes::copy_from_slice(&buffer);
-                let lease = self.pool.charge(memory_cost(&piece));
-                self.buffered_bytes += memory_cost(&piece);
-                self.buffered.push_back((piece, lease));
+                let chunk = Bytes::copy_from_slice(&buffer);
+                let lease = self.pool.charge(memory_cost(&chunk));
+                self.buffered_bytes += memory_cost(&chunk);
+                self.buffered.push_back((chunk, lease));
             } else {
                 self.end = Some(InputEnd::Closed);
                 self.disconnected.cancel();
@@ -140,8 +140,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 }
 
-const fn memory_cost(piece: &Bytes) -> usize {
-    piece.len() + size_of::<(Bytes, ByteLease)>()
+const fn memory_cost(chunk: &Bytes) -> usize {
+    chunk.len() + size_of::<(Bytes, ByteLease)>()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use quorate_core::storage::{
     BucketId, MERKLE_SEAL_KEY, Table, Write,
     gap::Gap,
-    pieces,
+    chunks,
     quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
     scan::token_of,
 };
@@ -57,7 +57,7 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
             value: Bytes::new(),
         }],
         // Pieces and quarantined records are never overwritten, so they cannot be outdated.
-        Table::Pieces => Vec::new(),
+        Table::Chunks => Vec::new(),
         Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
         Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::DueWork => {
             vec![Write::Delete { table, key }]
@@ -68,15 +68,15 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
 /// Returns the writes that move a record to the quarantine, or `None` if some of its pieces are gone.
 fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
-    for piece in pieces::keys(key, head) {
-        record.extend(view.get(&engine_key(Table::Pieces, &piece)).ok()??);
+    for chunk in chunks::keys(key, head) {
+        record.extend(view.get(&engine_key(Table::Chunks, &chunk)).ok()??);
     }
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
     let reason = QuarantineReason::LostWrites;
     let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
     // A commit that waits for this repair may rely on the pieces.
-    writes.retain(|write| write.table() != Table::Pieces);
+    writes.retain(|write| write.table() != Table::Chunks);
     (!writes.is_empty()).then_some(writes)
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn writes_for_loss(
             };
             match table {
                 Table::Objects => gaps.extend(key_layout::record_gaps(&range, buckets.as_deref())),
-                Table::Pieces => gaps.extend(piece_gaps(surviving, &range, buckets.as_deref())),
+                Table::Chunks => gaps.extend(chunk_gaps(surviving, &range, buckets.as_deref())),
                 Table::Meta => batch.extend(restore_node_metadata(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => batch.push(Write::Delete {
@@ -121,13 +121,13 @@ pub(crate) fn writes_for_loss(
 }
 
 /// Returns the gaps that cover the records whose pieces were in the range `lost`.
-fn piece_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
-    let tokens = key_layout::tokens_after_prefix(lost, &[Table::Pieces as u8]);
+fn chunk_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+    let tokens = key_layout::tokens_after_prefix(lost, &[Table::Chunks as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
     };
-    let is_lost = |piece: Bytes| {
-        let key = engine_key(Table::Pieces, &piece);
+    let is_lost = |chunk: Bytes| {
+        let key = engine_key(Table::Chunks, &chunk);
         lost.contains(&key) && !matches!(surviving.get(&key), Ok(Some(_)))
     };
     let gap_in = |bucket: BucketId| {
@@ -141,7 +141,7 @@ fn piece_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[Buc
                 return Some(widest);
             };
             let key = store_key(&key);
-            if pieces::keys(key, &head).any(is_lost) {
+            if chunks::keys(key, &head).any(is_lost) {
                 let first = token_of(key);
                 gap.get_or_insert(Gap { first, ..widest }).last = first;
             }

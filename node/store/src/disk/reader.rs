@@ -11,7 +11,7 @@ use bytes::{Buf as _, Bytes};
 use quorate_core::{
     effect::api::CompactionProgress,
     model::key::successor,
-    storage::{BucketId, Table, Unreadable, gap::Gap, pieces, scan::bucket_of},
+    storage::{BucketId, Table, Unreadable, gap::Gap, chunks, scan::bucket_of},
 };
 
 use super::{
@@ -69,7 +69,7 @@ impl DiskReader {
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         match self.get_entry(table, key)? {
             Some(head) if table == Table::Objects => {
-                pieces::reassemble(key, head, |table, key| self.get_entry(table, key))
+                chunks::reassemble(key, head, |table, key| self.get_entry(table, key))
             }
             value => Ok(value),
         }
@@ -147,7 +147,7 @@ impl DiskReader {
         let table = Table::Objects;
         loop {
             let merge = self.merge_buckets(bounds)?;
-            let mut page = self.read_with_repair(&engine_key(Table::Pieces, &bounds.start), |view| {
+            let mut page = self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
                 engine::load_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
                     load(view, table, entry)
                 })
@@ -359,6 +359,6 @@ fn load(
         return Ok(Some((key, head)));
     }
     let get = |table, key: &[u8]| view.get(&engine_key(table, key));
-    let record = pieces::reassemble(&key, head, get)?;
+    let record = chunks::reassemble(&key, head, get)?;
     Ok(record.map(|record| (key, record)))
 }

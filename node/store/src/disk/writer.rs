@@ -192,8 +192,8 @@ impl Writer {
                 freed += size_of(table, key)? + GROWTH_BYTES_MAX;
                 added += value.len();
             }
-            for write in writes.iter().filter(|write| write.table() == Table::Pieces) {
-                freed += size_of(Table::Pieces, write.key()).unwrap_or(0);
+            for write in writes.iter().filter(|write| write.table() == Table::Chunks) {
+                freed += size_of(Table::Chunks, write.key()).unwrap_or(0);
                 added += write.bytes() - write.key().len();
             }
             Some(added <= freed)

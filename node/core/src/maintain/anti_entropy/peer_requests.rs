@@ -57,7 +57,7 @@ impl AntiEntropy {
                 ..
             } => {
                 let mode = LeafScanMode::Keys(
-                    cx.limits.chunk_records * shared_ranges::batch_limits(cx.cluster, from).chunks_listed,
+                    cx.limits.chunk_records * shared_ranges::batch_limits(cx.cluster, from).subranges_listed,
                 );
                 PendingResponse::start_leaf_scan(
                     cx,
@@ -69,7 +69,7 @@ impl AntiEntropy {
                     mode,
                 )
             }
-            TreeMessage::AskChunks {
+            TreeMessage::AskSubranges {
                 placement,
                 leaves,
                 after,
@@ -77,7 +77,7 @@ impl AntiEntropy {
             } => {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
-                let mode = LeafScanMode::Sums(ends, cx.limits.chunk_records);
+                let mode = LeafScanMode::PeerSubranges(ends, cx.limits.chunk_records);
                 PendingResponse::start_leaf_scan(
                     cx,
                     &trees,
@@ -96,7 +96,7 @@ impl AntiEntropy {
             | TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
-            | TreeMessage::Chunks { .. }
+            | TreeMessage::Subranges { .. }
             | TreeMessage::Pushed { .. }
             | TreeMessage::AskRoots(_)
             | TreeMessage::Agreed { .. }

@@ -253,10 +253,10 @@ impl PendingResponse {
 }
 
 fn leaf_scan_reply(scan: LeafScan) -> TreeMessage {
-    if let LeafScanMode::Sums(..) = scan.mode {
-        let chunks = scan.chunks.iter().filter(|_| !scan.is_incomplete);
-        let hashes = chunks.map(|(_, hash)| *hash).collect();
-        return TreeMessage::Chunks { hashes };
+    if let LeafScanMode::PeerSubranges(..) = scan.mode {
+        let subranges = scan.subranges.iter().filter(|_| !scan.is_incomplete);
+        let hashes = subranges.map(|(_, hash)| *hash).collect();
+        return TreeMessage::Subranges { hashes };
     }
     TreeMessage::Leaves {
         // Keys in an unreadable part of the store are missing from the list. The peer then pushes their

@@ -95,7 +95,7 @@ pub(super) struct Session {
     /// The wide leaves that earlier sessions have walked a moment ago. `None` if an operator has asked.
     backed_off: Option<BTreeSet<u32>>,
     /// The wide leaves that this session has walked.
-    pub(super) walked: BTreeSet<u32>,
+    pub(super) subrangeed_leaves: BTreeSet<u32>,
     /// How long this node's store has read for the session.
     pub(super) read_time: Duration,
     /// True if a leaf that differs was left alone.
@@ -135,7 +135,7 @@ impl Session {
             }
             let outcome = match &self.phase {
                 SessionPhase::CompareHashes => self.compare_hashes(cx, trees),
-                SessionPhase::ListKeys { .. } | SessionPhase::Chunks { .. } => {
+                SessionPhase::ListKeys { .. } | SessionPhase::CompareSubranges { .. } => {
                     self.request_listing(cx, trees)
                 }
             };
@@ -164,8 +164,8 @@ impl Session {
                 equal_leaves: leaves.clone(),
                 leaves,
                 ranges: [KeyRange::default()].into(),
-                unwalked: None,
-                walk: None,
+                subrange_cursor: None,
+                subrange_leaves: None,
             });
             return SessionStatus::InProgress;
         }
@@ -210,7 +210,7 @@ impl Session {
                     wrong.push(child.bits);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
-                } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
+                } else if self.backed_off.is_none() || !self.subrangeed_leaves.contains(&child.bits) {
                     self.pending_leaves.push(child.bits);
                     if trees
                         .sections
@@ -263,8 +263,8 @@ impl Session {
         }
         match stop {
             None => {}
-            after if batch.walk.is_some() => batch.ranges.push_front(KeyRange { after, until }),
-            after => batch.unwalked = after,
+            after if batch.subrange_leaves.is_some() => batch.ranges.push_front(KeyRange { after, until }),
+            after => batch.subrange_cursor = after,
         }
         self.stats.behind_keys += diff.keys;
         self.needs_another_pass |= diff.keys > 0;
@@ -296,7 +296,7 @@ impl Session {
             pending_leaves: Vec::new(),
             batch: None,
             backed_off,
-            walked: BTreeSet::new(),
+            subrangeed_leaves: BTreeSet::new(),
             read_time: Duration::ZERO,
             has_skipped: false,
             hash_diffs: BTreeMap::new(),
@@ -377,9 +377,9 @@ impl Session {
             self.phase = SessionPhase::ListKeys { range, theirs };
             return true;
         }
-        if let after @ Some(_) = batch.unwalked.take() {
+        if let after @ Some(_) = batch.subrange_cursor.take() {
             let own = Vec::new();
-            self.phase = SessionPhase::Chunks { after, own };
+            self.phase = SessionPhase::CompareSubranges { after, own };
             return true;
         }
         // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
@@ -396,8 +396,8 @@ impl Session {
         }
         self.suspect_leaves.truncate(BatchLimits::SAME_SITE.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
-        let ends = batch.walk.iter().flat_map(|walk| walk.chunk_by(u32::eq));
-        self.walked.extend(
+        let ends = batch.subrange_leaves.iter().flat_map(|subrange_leaves| subrange_leaves.chunk_by(u32::eq));
+        self.subrangeed_leaves.extend(
             ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan)
                 .map(|ends| ends[0]),
         );
@@ -431,20 +431,20 @@ impl Session {
             }
             SessionPhase::ListKeys { range, .. } => (
                 range.clone(),
-                LeafScanMode::Keys(records * self.batch_limits.chunks_listed),
+                LeafScanMode::Keys(records * self.batch_limits.subranges_listed),
             ),
-            SessionPhase::Chunks { after, own } if own.is_empty() => {
+            SessionPhase::CompareSubranges { after, own } if own.is_empty() => {
                 let after = after.clone();
                 let until = None;
-                (KeyRange { after, until }, LeafScanMode::Chunks(records))
+                (KeyRange { after, until }, LeafScanMode::OwnSubranges(records))
             }
-            SessionPhase::Chunks { after, own } => {
+            SessionPhase::CompareSubranges { after, own } => {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
                 cx.out.event(Event::Covered(Mark::WideLeafCompared));
                 self.send_request(
                     cx,
-                    TreeMessage::AskChunks {
+                    TreeMessage::AskSubranges {
                         placement,
                         leaves,
                         after,
@@ -476,7 +476,7 @@ impl Session {
     /// Goes on with this node's keys or sums.
     fn on_own_listing(&mut self, scan: LeafScan) {
         match &mut self.phase {
-            SessionPhase::Chunks { own, .. } => *own = scan.chunks,
+            SessionPhase::CompareSubranges { own, .. } => *own = scan.subranges,
             SessionPhase::ListKeys { range, theirs } => {
                 let entries = scan.entries;
                 let more = scan.more;
@@ -501,9 +501,9 @@ impl Session {
     }
 
     /// Queues the chunks for listing whose sums differ from the peer's.
-    fn compare_chunks(&mut self, theirs: &[u64]) -> SessionStatus {
+    fn compare_subranges(&mut self, theirs: &[u64]) -> SessionStatus {
         let phase = std::mem::replace(&mut self.phase, SessionPhase::CompareHashes);
-        let (SessionPhase::Chunks { mut after, own }, Some(batch)) = (phase, &mut self.batch)
+        let (SessionPhase::CompareSubranges { mut after, own }, Some(batch)) = (phase, &mut self.batch)
         else {
             return SessionStatus::Failed("unexpected response type");
         };
@@ -511,17 +511,17 @@ impl Session {
         let mut joins_before = 0;
         for (at, (until, hash)) in own.into_iter().enumerate() {
             let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
-            batch.walk.get_or_insert_default().extend(leaf);
+            batch.subrange_leaves.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
             if theirs.get(at) != Some(&hash) {
                 match batch.ranges.back_mut().filter(|_| at < joins_before) {
                     Some(range) => range.until = until,
                     None => batch.ranges.push_back(KeyRange { after, until }),
                 }
-                joins_before = at + 2 + self.batch_limits.chunks_listed / 4;
+                joins_before = at + 2 + self.batch_limits.subranges_listed / 4;
             }
         }
-        batch.unwalked = after;
+        batch.subrange_cursor = after;
         SessionStatus::InProgress
     }
 
@@ -548,8 +548,8 @@ impl Session {
         let received = response.estimated_size();
         self.stats.moved_bytes += received as u64;
         // An answer with sums is small, however much was read for it.
-        let is_walk = matches!(response, TreeMessage::Chunks { .. });
-        let pause = if is_walk || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
+        let is_subrangeed = matches!(response, TreeMessage::Subranges { .. });
+        let pause = if is_subrangeed || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
             cx.governor.pause_after_step(BackgroundJob::AntiEntropy, took)
         } else {
             let bytes = request.message.estimated_size() + received;
@@ -613,12 +613,12 @@ impl Session {
                 }
                 SessionStatus::InProgress
             }
-            TreeMessage::Chunks { hashes } => self.compare_chunks(&hashes),
+            TreeMessage::Subranges { hashes } => self.compare_subranges(&hashes),
             TreeMessage::Pulled { .. }
             | TreeMessage::Pushed { .. }
             | TreeMessage::CompareHashes { .. }
             | TreeMessage::AskLeaves { .. }
-            | TreeMessage::AskChunks { .. }
+            | TreeMessage::AskSubranges { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. }
             | TreeMessage::AskRoots(_)
@@ -708,7 +708,7 @@ enum SessionPhase {
         theirs: Option<KeyListing>,
     },
     /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
-    Chunks {
+    CompareSubranges {
         after: Option<RecordKey>,
         own: Vec<(Option<RecordKey>, u64)>,
     },
@@ -730,9 +730,9 @@ struct LeafBatch {
     /// The ranges whose keys are yet to be listed.
     ranges: VecDeque<KeyRange>,
     /// Set if the keys after this one are yet to be walked.
-    unwalked: Option<RecordKey>,
+    subrange_cursor: Option<RecordKey>,
     /// The leaf of each chunk's end, once the walk has begun.
-    walk: Option<Vec<u32>>,
+    subrange_leaves: Option<Vec<u32>>,
     /// The leaves in which no key has differed so far, unless damage has hidden some.
     equal_leaves: Vec<u32>,
 }

@@ -243,13 +243,13 @@ fn range_pages() -> Vec<Message> {
 fn wide_leaves_and_compaction() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
     let walks = [
-        TreeMessage::AskChunks {
+        TreeMessage::AskSubranges {
             placement: Placement::new(3),
             leaves: vec![4],
             after: None,
             ends: vec![Some(record_key()), None],
         },
-        TreeMessage::Chunks { hashes: vec![6] },
+        TreeMessage::Subranges { hashes: vec![6] },
     ];
     let base = CompactedBase {
         sums: [(WindowEnd(9), -3)].into(),

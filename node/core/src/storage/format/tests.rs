@@ -21,7 +21,7 @@ const GOLDEN: &str = include_str!("../../../../../tests/fixtures/formats/record.
 const GOLDEN_LWW: &str = include_str!("../../../../../tests/fixtures/formats/latest.hex");
 const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/formats/strong.hex");
 const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/formats/delta.hex");
-const GOLDEN_PIECES: &str = include_str!("../../../../../tests/fixtures/formats/pieces.hex");
+const GOLDEN_CHUNKS: &str = include_str!("../../../../../tests/fixtures/formats/pieces.hex");
 const BUCKET: u64 = 7;
 static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
 
@@ -46,9 +46,9 @@ fn golden() -> Record {
 }
 
 /// A key with a large sibling and a page of operation ids.
-fn golden_pieces() -> Record {
+fn golden_chunks() -> Record {
     let mut dot_allocator = sample::dot_allocator(1);
-    let large = "l".repeat(SIBLING_PIECE_BYTES);
+    let large = "l".repeat(SIBLING_CHUNK_BYTES_MIN);
     let mut state = sample::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
         state = sample::put(Some(&state), &mut dot_allocator, id, &[&state], Some("small"));
@@ -130,10 +130,10 @@ fn with_header(flags: u8, body: &[u8]) -> Bytes {
 
 #[test]
 fn a_record_keeps_its_bytes_for_ever() {
-    let records = [golden(), golden_lww(), golden_strong(), golden_pieces()];
+    let records = [golden(), golden_lww(), golden_strong(), golden_chunks()];
     assert_eq!(
         records.each_ref().map(|record| hex(&encode(&KEY, record))),
-        [GOLDEN, GOLDEN_LWW, GOLDEN_STRONG, GOLDEN_PIECES].map(str::trim_end)
+        [GOLDEN, GOLDEN_LWW, GOLDEN_STRONG, GOLDEN_CHUNKS].map(str::trim_end)
     );
     for record in records {
         let bytes = encode(&KEY, &record);
@@ -170,7 +170,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
 
 #[test]
 fn every_flipped_bit_and_every_truncation_is_noticed() {
-    for record in [golden(), golden_lww(), golden_strong(), golden_pieces()] {
+    for record in [golden(), golden_lww(), golden_strong(), golden_chunks()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.to_vec();
@@ -251,7 +251,7 @@ fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
 
 fn record() -> impl Strategy<Value = Record> {
     let latest = Just(golden_lww().version_set);
-    let golden = prop_oneof![latest, Just(golden_pieces().version_set)];
+    let golden = prop_oneof![latest, Just(golden_chunks().version_set)];
     let version_set =
         prop_oneof![3 => sample::version_set(), 1 => strong_version_set(), 1 => golden];
     (version_set, any::<bool>()).prop_map(|(version_set, suspect)| Record {

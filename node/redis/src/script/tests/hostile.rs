@@ -268,7 +268,7 @@ fn deep_recursion_is_an_error() {
         ('a'):rep(300):find(('a?'):rep(300)) => too complex
         ",
     );
-    for piece in [
+    for fragment in [
         "(",
         "{",
         "- ",
@@ -282,9 +282,9 @@ fn deep_recursion_is_an_error() {
     ] {
         let source = format!(
             "return {}",
-            piece.repeat(SOURCE_BYTES_MAX / piece.len() - 10)
+            fragment.repeat(SOURCE_BYTES_MAX / fragment.len() - 10)
         );
-        assert!(compile(&source).is_err(), "{piece}");
+        assert!(compile(&source).is_err(), "{fragment}");
     }
     // The deepest that the parser takes must fit on the stack of a thread.
     let deep = format!("return {}1{}", "{".repeat(990), "}".repeat(990));

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io};
 use super::row_parser::{TableRow, TextInput};
 
 /// The most lines that are recognised as the pieces of one row.
-const PIECES_MAX: usize = 16;
+const ROW_FRAGMENTS_MAX: usize = 16;
 
 /// The rows after the header. A short row is held back until the next rows show whether it is a piece of one.
 pub(super) struct CheckedRows {
@@ -26,7 +26,7 @@ impl CheckedRows {
     }
 
     pub(super) fn row(&mut self) -> io::Result<Option<TableRow>> {
-        while self.lookahead.len() < PIECES_MAX
+        while self.lookahead.len() < ROW_FRAGMENTS_MAX
             && self
                 .lookahead
                 .back()
@@ -45,13 +45,13 @@ impl CheckedRows {
                 ));
             }
             self.lookahead.push_back(row);
-            self.reject_pieces();
+            self.reject_split_row();
         }
         Ok(self.lookahead.pop_front())
     }
 
     /// Rejects the last short rows if together they have exactly the columns of one row.
-    fn reject_pieces(&mut self) {
+    fn reject_split_row(&mut self) {
         let widths = self.lookahead.iter().rev().map_while(width);
         let mut joined = 1;
         let earlier = widths

@@ -11,7 +11,7 @@ use quorate_ring::Placement;
 use super::collection_sections::Sections;
 use crate::{
     cluster::buckets::Catalogue,
-    message::anti_entropy::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
+    message::anti_entropy::{ASK_SUBRANGES_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
     replica::{LocalRecord, merkle_hash::RecordHasher},
     storage::{ScanBounds, Command, RecordKey, ScanResult, Table, IoId, merkle_trie::Depth},
@@ -32,9 +32,9 @@ pub(crate) enum LeafScanMode {
     /// The list of the first keys, at most this many.
     Keys(usize),
     /// The ends and sums of the first chunks with this many records each.
-    Chunks(usize),
+    OwnSubranges(usize),
     /// The sums of the chunks with these ends, which the peer has made of this many records each.
-    Sums(Vec<Option<RecordKey>>, usize),
+    PeerSubranges(Vec<Option<RecordKey>>, usize),
 }
 
 /// A scan that lists the keys and version vectors in some Merkle leaves, or sums them up in chunks.
@@ -55,9 +55,9 @@ pub(crate) struct LeafScan {
     until: Option<RecordKey>,
     pub(crate) entries: Vec<LeafKey>,
     /// The complete chunks, each with its last key and its sum.
-    pub(crate) chunks: Vec<(Option<RecordKey>, u64)>,
+    pub(crate) subranges: Vec<(Option<RecordKey>, u64)>,
     /// The sum of the chunk that is not complete.
-    sum: u64,
+    subrange_hash: u64,
     /// How many records were summed up, and their bytes.
     hashed_totals: (usize, usize),
     /// True if the scan has stopped before the end of its range.
@@ -97,8 +97,8 @@ impl LeafScan {
             page_width_max: PAGE_LEAVES_MAX,
             until,
             entries: Vec::new(),
-            chunks: Vec::new(),
-            sum: 0,
+            subranges: Vec::new(),
+            subrange_hash: 0,
             hashed_totals: (0, 0),
             more: false,
             is_incomplete: false,
@@ -132,10 +132,10 @@ impl LeafScan {
     fn next_page_command(&mut self, io_id: IoId) -> Option<Command> {
         let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
         else {
-            if let LeafScanMode::Chunks(_) = self.mode {
-                self.close_chunk(None);
+            if let LeafScanMode::OwnSubranges(_) = self.mode {
+                self.close_subrange(None);
             }
-            self.close_chunks_before(None);
+            self.close_subranges_before(None);
             return None;
         };
         let until = self
@@ -229,10 +229,10 @@ impl LeafScan {
         let (records, bytes) = self.hashed_totals;
         match self.mode {
             LeafScanMode::Keys(max) => max <= self.entries.len(),
-            LeafScanMode::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || HASHED_BYTES_MAX <= bytes,
+            LeafScanMode::OwnSubranges(_) => ASK_SUBRANGES_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes,
             // This node may have far more records in these chunks. Their sums then differ anyway.
-            LeafScanMode::Sums(_, each) => {
-                2 * ASK_CHUNKS_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
+            LeafScanMode::PeerSubranges(_, each) => {
+                2 * ASK_SUBRANGES_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
             }
         }
     }
@@ -251,19 +251,19 @@ impl LeafScan {
             let start = passed.unwrap_or(after);
             match &self.mode {
                 LeafScanMode::Keys(_) => break,
-                LeafScanMode::Chunks(_) if self.sum != 0 => {
-                    self.close_chunk(Some(start.clone()));
+                LeafScanMode::OwnSubranges(_) if self.subrange_hash != 0 => {
+                    self.close_subrange(Some(start.clone()));
                     continue;
                 }
-                LeafScanMode::Chunks(_) => self.chunks.push((Some(end.clone()), hash)),
-                LeafScanMode::Sums(ends, _) => {
+                LeafScanMode::OwnSubranges(_) => self.subranges.push((Some(end.clone()), hash)),
+                LeafScanMode::PeerSubranges(ends, _) => {
                     // The section must lie within one of the peer's chunks.
-                    let mut open = ends.iter().skip(self.chunks.len()).map(Option::as_ref);
+                    let mut open = ends.iter().skip(self.subranges.len()).map(Option::as_ref);
                     let around = open.find(|last| last.is_none_or(|last| start < last));
                     if around.is_none_or(|last| last.is_some_and(|last| last < end)) {
                         break;
                     }
-                    self.add_to_chunk(end.clone(), hash, 0);
+                    self.add_to_subrange(end.clone(), hash, 0);
                 }
             }
             passed = Some(end);
@@ -275,7 +275,7 @@ impl LeafScan {
         let local_state = LocalRecord::decode(&record_key, value);
         if !matches!(self.mode, LeafScanMode::Keys(_)) {
             let hash = hasher.hash_record(&record_key, &local_state);
-            return self.add_to_chunk(record_key, hash, value.len());
+            return self.add_to_subrange(record_key, hash, value.len());
         }
         if local_state.is_suspect() {
             self.corrupt_keys.push(record_key.clone());
@@ -295,29 +295,29 @@ impl LeafScan {
     }
 
     /// Adds a record to its chunk.
-    fn add_to_chunk(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
-        self.close_chunks_before(Some(&record_key));
-        self.sum = self.sum.wrapping_add(hash);
+    fn add_to_subrange(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
+        self.close_subranges_before(Some(&record_key));
+        self.subrange_hash = self.subrange_hash.wrapping_add(hash);
         self.hashed_totals = (self.hashed_totals.0 + 1, self.hashed_totals.1 + bytes);
-        if let LeafScanMode::Chunks(each) = self.mode
+        if let LeafScanMode::OwnSubranges(each) = self.mode
             && (self.hashed_totals.0.is_multiple_of(each) || self.is_full())
         {
-            self.close_chunk(Some(record_key));
+            self.close_subrange(Some(record_key));
         }
     }
 
     /// Completes the peer's chunks that end before a key, or all of them.
-    fn close_chunks_before(&mut self, record_key: Option<&RecordKey>) {
-        while let LeafScanMode::Sums(ends, _) = &self.mode
-            && let Some(end) = ends.get(self.chunks.len())
+    fn close_subranges_before(&mut self, record_key: Option<&RecordKey>) {
+        while let LeafScanMode::PeerSubranges(ends, _) = &self.mode
+            && let Some(end) = ends.get(self.subranges.len())
             && record_key.is_none_or(|record_key| end.as_ref().is_some_and(|end| end < record_key))
         {
-            self.close_chunk(end.clone());
+            self.close_subrange(end.clone());
         }
     }
 
-    fn close_chunk(&mut self, end: Option<RecordKey>) {
-        self.chunks.push((end, std::mem::take(&mut self.sum)));
+    fn close_subrange(&mut self, end: Option<RecordKey>) {
+        self.subranges.push((end, std::mem::take(&mut self.subrange_hash)));
     }
 }
 

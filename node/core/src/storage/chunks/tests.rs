@@ -90,7 +90,7 @@ fn a_lost_or_changed_piece_is_damage() {
     let mut disk = Disk::default();
     disk.apply(replace(&[], record));
     let key = keys(&KEY.store_key(), record).next().unwrap();
-    let table = Table::Pieces;
+    let table = Table::Chunks;
     let value = vec![0; 100_000].into();
     let key_again = key.clone();
     for write in [

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, pieces};
+use quorate_core::storage::{Table, chunks};
 
 use super::{Violation, CheckResult};
 use crate::process::Process;
@@ -19,9 +19,9 @@ pub fn match_records(
     let records = process.disk.readable(Table::Objects);
     let listed = records
         .iter()
-        .flat_map(|(key, record)| pieces::keys(key, record));
+        .flat_map(|(key, record)| chunks::keys(key, record));
     let listed: BTreeSet<_> = listed.collect();
-    let stored: BTreeSet<_> = process.disk.keys(Table::Pieces).into_iter().collect();
+    let stored: BTreeSet<_> = process.disk.keys(Table::Chunks).into_iter().collect();
     if listed.symmetric_difference(&stored).all(is_excused) {
         return Ok(());
     }

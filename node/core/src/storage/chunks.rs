@@ -7,7 +7,7 @@
 //! header | length of the head u32 | count | for each piece: length, hash u64 | body | pieces
 //! ```
 //!
-//! [`Table::Objects`] has the head, and [`Table::Pieces`] each piece, under the record's key and the piece's
+//! [`Table::Objects`] has the head, and [`Table::Chunks`] each piece, under the record's key and the piece's
 //! hash. A write stores the head and the new pieces, and deletes those that are no longer listed, in one
 //! batch. Reads and scans return whole records, so nothing else knows of this division.
 
@@ -25,17 +25,17 @@ pub(super) const HEADER_BYTES: usize = 7;
 /// The first byte of a record.
 pub(super) const MAGIC: u8 = b'Q';
 /// The flag of a record that has pieces.
-pub(super) const FLAG_PIECES: u8 = 0x80;
+pub(super) const FLAG_CHUNKS: u8 = 0x80;
 
 /// The byte range of a piece in its record.
 #[derive(Clone, Debug)]
-pub(super) struct Piece {
+pub(super) struct Chunk {
     pub(super) range: Range<usize>,
     hash: u64,
 }
 
-impl Piece {
-    /// Returns the piece's key in [`Table::Pieces`]. `record` is the key of its record.
+impl Chunk {
+    /// Returns the piece's key in [`Table::Chunks`]. `record` is the key of its record.
     fn key(&self, record: &[u8]) -> Bytes {
         [record, &self.hash.to_be_bytes()].concat().into()
     }
@@ -46,7 +46,7 @@ impl Piece {
 pub(super) struct RecordLayout {
     /// The byte range of the body. The head ends with it.
     pub(super) body: Range<usize>,
-    pub(super) pieces: SmallVec<[Piece; 2]>,
+    pub(super) chunks: SmallVec<[Chunk; 2]>,
 }
 
 impl RecordLayout {
@@ -54,10 +54,10 @@ impl RecordLayout {
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let [magic, _, flags, ..] = reader.array::<HEADER_BYTES>()?;
-        let mut pieces = SmallVec::new();
-        if magic != MAGIC || flags & FLAG_PIECES == 0 {
+        let mut chunks = SmallVec::new();
+        if magic != MAGIC || flags & FLAG_CHUNKS == 0 {
             let body = HEADER_BYTES..bytes.len();
-            return Ok(Self { body, pieces });
+            return Ok(Self { body, chunks });
         }
         let head = u32::from_le_bytes(reader.array()?) as usize;
         let mut start = head;
@@ -66,48 +66,48 @@ impl RecordLayout {
             let end = start.checked_add(length).ok_or(Malformed)?;
             let hash = u64::from_le_bytes(reader.array()?);
             let range = start..end;
-            pieces.push(Piece { range, hash });
+            chunks.push(Chunk { range, hash });
             start = end;
         }
         let body = bytes.len() - reader.remaining()..head;
-        let fits = body.start <= head && head <= bytes.len() && !pieces.is_empty();
-        fits.then_some(Self { body, pieces }).ok_or(Malformed)
+        let fits = body.start <= head && head <= bytes.len() && !chunks.is_empty();
+        fits.then_some(Self { body, chunks }).ok_or(Malformed)
     }
 
     /// Returns the division of stored bytes that list pieces.
     fn of(bytes: &[u8]) -> Option<Self> {
         Self::read(bytes)
             .ok()
-            .filter(|layout| !layout.pieces.is_empty())
+            .filter(|layout| !layout.chunks.is_empty())
     }
 
     /// True if `bytes` end with exactly the listed pieces.
-    pub(super) fn has_intact_pieces(&self, bytes: &[u8]) -> bool {
+    pub(super) fn has_intact_chunks(&self, bytes: &[u8]) -> bool {
         let end = self
-            .pieces
+            .chunks
             .last()
             .map_or(self.body.end, |last| last.range.end);
-        let is_intact = |piece: &Piece| xxh3_64(&bytes[piece.range.clone()]) == piece.hash;
-        end == bytes.len() && self.pieces.iter().all(is_intact)
+        let is_intact = |chunk: &Chunk| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
+        end == bytes.len() && self.chunks.iter().all(is_intact)
     }
 }
 
 /// Appends the list of pieces to a header. [`append`] must follow after the body.
-pub(super) fn put_chunk_list(out: &mut BytesMut, pieces: &[Bytes]) {
+pub(super) fn put_chunk_list(out: &mut BytesMut, chunks: &[Bytes]) {
     out.put_u32_le(0);
-    codec::put_count(out, pieces.len());
-    for piece in pieces {
-        codec::put_count(out, piece.len());
-        out.put_u64_le(xxh3_64(piece));
+    codec::put_count(out, chunks.len());
+    for chunk in chunks {
+        codec::put_count(out, chunk.len());
+        out.put_u64_le(xxh3_64(chunk));
     }
 }
 
 /// Ends the head, and appends the pieces.
-pub(super) fn append(out: &mut BytesMut, pieces: &[Bytes]) {
+pub(super) fn append(out: &mut BytesMut, chunks: &[Bytes]) {
     let head = u32::try_from(out.len()).expect("a record is far smaller than 4 GiB");
     out[HEADER_BYTES..][..4].copy_from_slice(&head.to_le_bytes());
-    for piece in pieces {
-        out.put_slice(piece);
+    for chunk in chunks {
+        out.put_slice(chunk);
     }
 }
 
@@ -116,15 +116,15 @@ pub(crate) fn is_chunked(record: &[u8]) -> bool {
     RecordLayout::of(record).is_some()
 }
 
-/// Returns the keys in [`Table::Pieces`] that a record lists. `key` is its key in [`Table::Objects`].
+/// Returns the keys in [`Table::Chunks`] that a record lists. `key` is its key in [`Table::Objects`].
 pub fn keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
-    listed_pieces(record)
+    listed_chunks(record)
         .into_iter()
-        .map(|piece| piece.key(key))
+        .map(|chunk| chunk.key(key))
 }
 
-fn listed_pieces(record: &[u8]) -> SmallVec<[Piece; 2]> {
-    RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |layout| layout.pieces)
+fn listed_chunks(record: &[u8]) -> SmallVec<[Chunk; 2]> {
+    RecordLayout::read(record).map_or_else(|_| SmallVec::new(), |layout| layout.chunks)
 }
 
 /// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
@@ -136,22 +136,22 @@ pub fn record_writes<'a>(
     new: Option<&Bytes>,
     earlier: impl Iterator<Item = &'a [u8]>,
 ) -> Vec<Write> {
-    let earlier: SmallVec<[_; 2]> = earlier.map(listed_pieces).collect();
+    let earlier: SmallVec<[_; 2]> = earlier.map(listed_chunks).collect();
     let layout = new.and_then(|new| RecordLayout::of(new));
-    let pieces = layout
+    let chunks = layout
         .as_ref()
-        .map_or(&[][..], |layout| &layout.pieces);
-    let lists = |pieces: &[Piece], one: &Piece| pieces.iter().any(|piece| piece.hash == one.hash);
+        .map_or(&[][..], |layout| &layout.chunks);
+    let lists = |chunks: &[Chunk], one: &Chunk| chunks.iter().any(|chunk| chunk.hash == one.hash);
     // Leave room for the new sum of the record's Merkle leaf, which the `anti_entropy` module adds to the
     // batch.
     let mut writes = Vec::with_capacity(2);
-    let table = Table::Pieces;
-    for piece in earlier
+    let table = Table::Chunks;
+    for chunk in earlier
         .iter()
         .flatten()
-        .filter(|piece| !lists(pieces, piece))
+        .filter(|chunk| !lists(chunks, chunk))
     {
-        let key = piece.key(&key);
+        let key = chunk.key(&key);
         let write = Write::Delete { table, key };
         if !writes.contains(&write) {
             writes.push(write);
@@ -162,10 +162,10 @@ pub fn record_writes<'a>(
         writes.push(Write::Delete { table, key });
         return writes;
     };
-    for piece in pieces {
-        if !earlier.iter().all(|stored| lists(stored, piece)) {
-            let key = piece.key(&key);
-            let value = new.slice(piece.range.clone());
+    for chunk in chunks {
+        if !earlier.iter().all(|stored| lists(stored, chunk)) {
+            let key = chunk.key(&key);
+            let value = new.slice(chunk.range.clone());
             writes.push(Write::Put { table, key, value });
         }
     }
@@ -194,9 +194,9 @@ pub fn reassemble<E>(
     while let Some(layout) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len())
     {
         let found = layout
-            .pieces
+            .chunks
             .iter()
-            .map(|piece| get(Table::Pieces, &piece.key(key)));
+            .map(|chunk| get(Table::Chunks, &chunk.key(key)));
         if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
             parts.insert(0, head);
             return Ok(Some(parts.concat().into()));
