@@ -87,7 +87,7 @@ pub(crate) async fn open(
     let connected = connect(endpoint, &config, &link.address).await;
     let connection = connected.map_err(|failure| match failure {
         ConnectFailure::Connection(why) => classify_error(&why),
-        ConnectFailure::Silent | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
+        ConnectFailure::NoResponse | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
             DialError::timed_out(link)
         }
         other @ (ConnectFailure::Dns(_)

@@ -49,10 +49,10 @@ const GETS_PER_YIELD: usize = 32;
 /// yields between groups, and in a busy program each yield adds delay.
 const DISPATCH_GROUPS_MAX: usize = 4;
 /// If a node owes answers and is silent for this time, the client probes it with a small request.
-const QUIET: Duration = Duration::from_millis(200);
+const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
-const DEAD: Duration = Duration::from_millis(700);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(700);
 /// The first pause before a node that seems distant is measured again. Each further pause is 50 % longer.
 const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 
@@ -261,7 +261,7 @@ impl Lane {
     /// killed node sends nothing, and QUIC alone would notice only after half a minute.
     pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
         let datagrams = self.connection.stats().udp_rx.datagrams;
-        let silence = {
+        let unresponsive_for = {
             let mut shared = self.lock();
             if shared.closed {
                 return;
@@ -276,21 +276,21 @@ impl Lane {
                 };
                 return;
             }
-            if !liveness.probe_sent && now.duration_since(liveness.last_received) > QUIET {
+            if !liveness.probe_sent && now.duration_since(liveness.last_received) > PROBE_AFTER {
                 // This process may have been paused. The node still gets its full time to answer the probe.
-                liveness.last_received = now - QUIET;
+                liveness.last_received = now - PROBE_AFTER;
             }
-            let silence = now.duration_since(liveness.last_received);
-            if silence < QUIET || (liveness.probe_sent && silence < DEAD) {
+            let unresponsive_for = now.duration_since(liveness.last_received);
+            if unresponsive_for < PROBE_AFTER || (liveness.probe_sent && unresponsive_for < UNRESPONSIVE_AFTER) {
                 return;
             }
             liveness.probe_sent = true;
-            silence
+            unresponsive_for
         };
-        if silence >= DEAD {
+        if unresponsive_for >= UNRESPONSIVE_AFTER {
             tracing::debug!(
                 node = self.node,
-                ?silence,
+                ?unresponsive_for,
                 "closing the connection to an unresponsive node"
             );
             self.close(close::REPLACED);

@@ -93,16 +93,16 @@ struct NodeStats {
     in_flight: usize,
     /// The start of the node's present silence: its last answer, or the first request sent to it
     /// after it had answered all earlier ones.
-    heard: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// Until this time the client avoids the node, because the node is draining.
     draining_until: Option<Instant>,
 }
 
 impl NodeStats {
     /// True if the node has unanswered requests, and has been silent for much longer than its usual latency.
-    fn is_silent(&self, now: Instant) -> bool {
-        let silence = self.heard.map(|heard| now.duration_since(heard));
-        self.in_flight > 0 && silence.is_some_and(|silence| 2 * self.latency.slow_threshold() < silence)
+    fn is_unresponsive(&self, now: Instant) -> bool {
+        let waited = self.waiting_since.map(|waiting_since| now.duration_since(waiting_since));
+        self.in_flight > 0 && waited.is_some_and(|waited| 2 * self.latency.slow_threshold() < waited)
     }
 }
 
@@ -220,7 +220,7 @@ impl NodeLink {
             unsent: unsent.unwrap_or(0),
             latency: latency.max(least),
             min_rtt: stats.min_rtt,
-            silent: stats.is_silent(now),
+            unresponsive: stats.is_unresponsive(now),
         }
     }
 
@@ -252,7 +252,7 @@ impl NodeLink {
     pub(crate) fn begin_request(self: &Arc<Self>, now: Instant) -> InFlightGuard {
         let mut stats = self.stats();
         if stats.in_flight == 0 {
-            stats.heard = Some(now);
+            stats.waiting_since = Some(now);
         }
         stats.in_flight += 1;
         InFlightGuard(self.clone())
@@ -262,7 +262,7 @@ impl NodeLink {
     pub(crate) fn record_response(&self, took: Duration, now: Instant) {
         let mut stats = self.stats();
         stats.latency.record(took, now);
-        stats.heard = Some(now);
+        stats.waiting_since = Some(now);
     }
 
     /// How long an answer may take before the node counts as slow.
@@ -313,19 +313,19 @@ mod tests {
     fn a_node_that_owes_answers_and_gives_none_is_silent() {
         let link = Arc::new(NodeLink::new(None, "a:1".to_owned()));
         let start = Instant::now();
-        let silent = |at| link.candidate(true, at).silent;
+        let unresponsive = |at| link.candidate(true, at).unresponsive;
         for _ in 0..50 {
             let request = link.begin_request(start);
             link.record_response(Duration::from_millis(1), start);
             drop(request);
         }
         let later = start + Duration::from_mins(1);
-        assert!(!silent(later), "it owes nothing");
+        assert!(!unresponsive(later), "it owes nothing");
         let request = link.begin_request(later);
-        assert!(!silent(later + Duration::from_millis(50)));
-        assert!(silent(later + Duration::from_millis(100)));
+        assert!(!unresponsive(later + Duration::from_millis(50)));
+        assert!(unresponsive(later + Duration::from_millis(100)));
         link.record_response(Duration::from_millis(90), later + Duration::from_millis(90));
-        assert!(!silent(later + Duration::from_millis(100)));
+        assert!(!unresponsive(later + Duration::from_millis(100)));
         drop(request);
         assert_eq!(link.candidate(true, later).in_flight, 0);
     }

@@ -47,7 +47,7 @@ pub(crate) struct Candidate {
     /// The shortest round trip of the connection to the node; zero if unknown.
     pub(crate) min_rtt: Duration,
     /// True if the node has unanswered requests, and has been silent for longer than usual.
-    pub(crate) silent: bool,
+    pub(crate) unresponsive: bool,
 }
 
 /// How to choose the node for a request among equally healthy candidates.
@@ -92,7 +92,7 @@ impl Candidate {
 
     fn is_degraded(&self, fastest: Duration) -> bool {
         let slow = (fastest * DEGRADED_FACTOR).max(fastest + DEGRADED_MARGIN);
-        self.silent || slow < self.latency
+        self.unresponsive || slow < self.latency
     }
 
     fn can_join_batch(&self, fastest: Duration) -> bool {
@@ -121,7 +121,7 @@ impl Candidate {
 fn lowest_latency(candidates: &[Candidate]) -> Duration {
     let measured = candidates
         .iter()
-        .filter(|one| one.health == LinkHealth::Up && !one.silent && !one.latency.is_zero());
+        .filter(|one| one.health == LinkHealth::Up && !one.unresponsive && !one.latency.is_zero());
     let fastest = measured.map(|one| one.latency).min();
     fastest.unwrap_or(Duration::MAX / (2 * DEGRADED_FACTOR))
 }
@@ -198,7 +198,7 @@ mod tests {
             unsent: 0,
             latency: MS,
             min_rtt: MS / 10,
-            silent: false,
+            unresponsive: false,
         }
     }
 
@@ -274,11 +274,11 @@ mod tests {
         assert!(!joins(batch(BATCH_MAX)));
         let mut far = batch(1);
         far.latency = 3 * MS;
-        let mut silent = batch(1);
-        silent.silent = true;
+        let mut unresponsive = batch(1);
+        unresponsive.unresponsive = true;
         let mut no_replica = batch(1);
         no_replica.is_replica = false;
-        assert!(!joins(far) && !joins(silent) && !joins(no_replica));
+        assert!(!joins(far) && !joins(unresponsive) && !joins(no_replica));
         // All nodes are equally slow.
         let mut slow = [replica(), batch(1)];
         for one in &mut slow {
@@ -324,19 +324,19 @@ mod tests {
             latency: 50 * MS,
             ..replica()
         };
-        let silent = Candidate {
-            silent: true,
+        let unresponsive = Candidate {
+            unresponsive: true,
             ..replica()
         };
         for preference in [Preference::First, Preference::LowestDelay, Preference::Batched] {
-            for degraded in [slow, silent] {
+            for degraded in [slow, unresponsive] {
                 assert_eq!(pick_counts(&[degraded, replica()], preference), [0, 3000]);
                 assert_eq!(pick_counts(&[degraded, non_replica()], preference), [0, 3000]);
                 let down = with_health(replica(), LinkHealth::Down);
                 assert_eq!(pick_counts(&[degraded, down], preference), [3000, 0]);
             }
             let unknown = with_health(non_replica(), LinkHealth::Untried);
-            assert_eq!(pick_counts(&[silent, unknown], preference), [0, 3000]);
+            assert_eq!(pick_counts(&[unresponsive, unknown], preference), [0, 3000]);
         }
     }
 

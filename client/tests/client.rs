@@ -160,12 +160,12 @@ async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
         1,
         handler(move |_, request| {
             let Request::Put(put) = request else {
-                return Reaction::Silence;
+                return Reaction::Ignore;
             };
             let mut recorded = recorded.lock().unwrap();
             recorded.push((put.op_id.clone(), put.retry));
             if recorded.len() == 1 {
-                Reaction::Silence
+                Reaction::Ignore
             } else {
                 write_ack()
             }
@@ -203,7 +203,7 @@ async fn a_node_that_falls_silent_is_left_for_another() {
 
 #[tokio::test]
 async fn a_write_without_an_answer_is_unknown() {
-    let cluster = MockCluster::start(3, handler(|_, _| Reaction::Silence));
+    let cluster = MockCluster::start(3, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;
     let put = client.put("b", "k", "v").timeout(SHORT_TIMEOUT);
     let error = put.send().await.unwrap_err();
@@ -244,7 +244,7 @@ async fn a_slow_read_is_asked_of_another_node_as_well() {
         handler(move |node, request| {
             let slow = *first.lock().unwrap().get_or_insert(node);
             if slow == node {
-                Reaction::Silence
+                Reaction::Ignore
             } else {
                 Reaction::Respond(store.respond(request))
             }
@@ -321,7 +321,7 @@ async fn keys_are_listed_page_by_page() {
         1,
         handler(|_, request| {
             let Request::Keys(keys) = request else {
-                return Reaction::Silence;
+                return Reaction::Ignore;
             };
             assert_eq!((&keys.bucket[..], &keys.prefix[..]), ("b", &b"p"[..]));
             let from = keys.cursor.first().copied().unwrap_or(0);
@@ -368,7 +368,7 @@ async fn a_bucket_is_made_at_most_once() {
                 name: request.op_and_bucket().1.to_owned(),
                 ..BucketInfo::default()
             })),
-            _ => Reaction::Silence,
+            _ => Reaction::Ignore,
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;

@@ -114,8 +114,8 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
         connection.closed().await;
     });
     // One address that cannot be reached, and one that never answers.
-    let silent = std::net::UdpSocket::bind(LOOPBACK).unwrap();
-    let addresses = ["[::1]:1".parse().unwrap(), silent.local_addr().unwrap()];
+    let unresponsive = std::net::UdpSocket::bind(LOOPBACK).unwrap();
+    let addresses = ["[::1]:1".parse().unwrap(), unresponsive.local_addr().unwrap()];
     let client = ca.credentials(CLUSTER_ID, Role::Read, "c");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let dialler = Endpoint::client(LOOPBACK).unwrap();

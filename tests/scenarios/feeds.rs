@@ -200,14 +200,14 @@ fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
     cluster.put(up, 1, None);
     let next = read_page(&mut cluster, up, &cursor).unwrap();
     assert_eq!(
-        (next.changes.len(), next.current, next.silent.len()),
+        (next.changes.len(), next.current, next.unresponsive.len()),
         (1, true, 1)
     );
     cluster.world.start(down);
     cluster.wait(20_000);
     let last = read_page(&mut cluster, down, &next.cursor).unwrap();
     assert!(
-        last.changes.is_empty() && last.silent.is_empty(),
+        last.changes.is_empty() && last.unresponsive.is_empty(),
         "{last:?}"
     );
 }
@@ -237,7 +237,7 @@ fn the_log_of_a_distant_member_is_followed() {
         cluster.get(0, key % 3, 3);
         cursor = read_page(&mut cluster, 0, &cursor).unwrap().cursor;
     }
-    assert_eq!(read_page(&mut cluster, 0, &cursor).unwrap().silent, [""; 0]);
+    assert_eq!(read_page(&mut cluster, 0, &cursor).unwrap().unresponsive, [""; 0]);
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
     let mut found = Vec::new();
     loop {
         let page = cluster.world.verify_page(after).expect("an answer");
-        assert!(page.silent.is_empty() && page.unlistable_nodes.is_empty());
+        assert!(page.unresponsive.is_empty() && page.unlistable_nodes.is_empty());
         found.extend(page.differences);
         match page.next {
             Some(next) => after = next,
@@ -134,5 +134,5 @@ fn verify_names_who_is_away() {
             break page;
         }
     };
-    assert_eq!((page.silent, page.differences), (vec![name], Vec::new()));
+    assert_eq!((page.unresponsive, page.differences), (vec![name], Vec::new()));
 }

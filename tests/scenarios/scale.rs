@@ -13,9 +13,9 @@ use quorate_wire::RingRequest;
 const NODES: usize = 30;
 const KEY: u32 = 0;
 
-fn out_of_reach(cluster: &TestCluster, by: usize) -> usize {
+fn unreachable_count(cluster: &TestCluster, by: usize) -> usize {
     let node = cluster.world.processes[by].machine.as_ref().expect("it runs");
-    node.view().out_of_reach().len()
+    node.view().unreachable_members().len()
 }
 
 #[test]
@@ -44,10 +44,10 @@ fn an_idle_node_soon_notices_that_it_is_cut_off_from_all_and_that_they_are_back(
     cluster.wait(40_000);
     cluster.world.isolate(0);
     cluster.wait(5_000);
-    assert_eq!(out_of_reach(&cluster, 0), NODES - 1);
+    assert_eq!(unreachable_count(&cluster, 0), NODES - 1);
     cluster.world.network.restore_links();
     cluster.wait(5_000);
-    assert_eq!(out_of_reach(&cluster, 0), 0);
+    assert_eq!(unreachable_count(&cluster, 0), 0);
 }
 
 /// Each further peer costs two handshakes, which a slow node can afford least.
@@ -93,7 +93,7 @@ fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
     assert_eq!(response.ops(), [op]);
     assert_eq!(cluster.get(gateway, KEY, 2).ops(), [op]);
     cluster.wait(3_000);
-    assert_eq!(out_of_reach(&cluster, gateway), 1);
+    assert_eq!(unreachable_count(&cluster, gateway), 1);
     cluster.finish();
 }
 

@@ -392,7 +392,7 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
         panic!("no page");
     };
     assert!(
-        first.current && first.silent.is_empty() && first.changes.len() == 2,
+        first.current && first.unresponsive.is_empty() && first.changes.len() == 2,
         "{first:?}"
     );
     let elsewhere = page(&mut cluster, EU, first.cursor);
@@ -748,7 +748,7 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
         panic!("no page");
     };
     assert!(
-        page.current && page.silent.is_empty() && page.changes.len() == 1,
+        page.current && page.unresponsive.is_empty() && page.changes.len() == 1,
         "{page:?}"
     );
 }

@@ -144,7 +144,7 @@ impl World {
                 self.remove_dead_nodes();
             }
             if limit < self.now {
-                convergence::silent(
+                convergence::cluster_unresponsive(
                     "not every node is ready and every client answered",
                     self.now,
                 )?;

@@ -36,7 +36,7 @@ pub enum RequestResult {
     /// An error.
     Failed(ErrorCode),
     /// No answer.
-    Silence,
+    NoResponse,
 }
 
 impl RequestResult {
@@ -53,7 +53,7 @@ impl RequestResult {
                 ops.sort_unstable();
                 ops
             }
-            Self::Failed(_) | Self::Silence => panic!("the story expected versions: {self:?}"),
+            Self::Failed(_) | Self::NoResponse => panic!("the story expected versions: {self:?}"),
         }
     }
 
@@ -66,7 +66,7 @@ impl RequestResult {
     pub fn context(&self) -> ReadContext {
         match self {
             Self::Siblings(_, Some(seen)) => seen.clone(),
-            Self::Siblings(_, None) | Self::Failed(_) | Self::Silence => {
+            Self::Siblings(_, None) | Self::Failed(_) | Self::NoResponse => {
                 panic!("the story expected a context: {self:?}")
             }
         }
@@ -77,7 +77,7 @@ impl RequestResult {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Failed(code) => Some(*code),
-            Self::Siblings(..) | Self::Silence => None,
+            Self::Siblings(..) | Self::NoResponse => None,
         }
     }
 }
@@ -255,7 +255,7 @@ impl TestCluster {
             };
             return match outcome {
                 CallOutcome::Response(response, seen) => self.to_result(response, seen.clone()),
-                CallOutcome::ConnectionRefused | CallOutcome::Silence => RequestResult::Silence,
+                CallOutcome::ConnectionRefused | CallOutcome::Timeout => RequestResult::NoResponse,
             };
         }
     }

@@ -603,7 +603,7 @@ impl World {
         self.plan_cancel(&attempt);
         let timeout_at = self.now + self.workload.client_timeout();
         self.queue
-            .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Silence));
+            .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
         if let Some(at) = arrival {
             let mut attempt = Box::new(attempt);
             if self.options.encode_messages {

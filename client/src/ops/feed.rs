@@ -158,7 +158,7 @@ impl Feed {
             cursor: Cursor::from_bytes(reply.cursor),
             snapshot_ends: reply.snapshot_ends,
             current: reply.current,
-            silent: reply.silent,
+            silent: reply.unresponsive,
             stalled: reply.stalled,
         })
     }

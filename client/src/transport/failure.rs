@@ -31,7 +31,7 @@ pub enum ConnectFailure {
     #[error(
         "no response (the node is down or overloaded, UDP is blocked, or the MTU is below 1280)"
     )]
-    Silent,
+    NoResponse,
     /// The handshake failed.
     #[error("{}", describe(.0))]
     Connection(ConnectionError),
@@ -41,7 +41,7 @@ impl ConnectFailure {
     /// Returns the likely reason why an attempt to connect to `HOST:DEFAULT_PORT` has timed out.
     #[must_use]
     pub fn timed_out(address: &str) -> Self {
-        Self::Silent.with_dns_failure(Resolver::system().cached(address))
+        Self::NoResponse.with_dns_failure(Resolver::system().cached(address))
     }
 
     /// Returns the typed cause.
@@ -51,7 +51,7 @@ impl ConnectFailure {
             Self::Dns(_) => ConnectCause::Dns,
             Self::CachedAddress(_, last) => last.kind().min(ConnectCause::Dns),
             Self::NoIpv6(_) => ConnectCause::NoIpv6,
-            Self::Silent => ConnectCause::NoResponse,
+            Self::NoResponse => ConnectCause::NoResponse,
             Self::Connection(ConnectionError::TransportError(local))
                 if is_tls_alert(local.code) =>
             {
@@ -75,7 +75,7 @@ impl ConnectFailure {
 impl From<ConnectionError> for ConnectFailure {
     fn from(error: ConnectionError) -> Self {
         if error == ConnectionError::TimedOut {
-            Self::Silent
+            Self::NoResponse
         } else {
             Self::Connection(error)
         }
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn silence_is_blamed_on_dns_or_on_the_network_or_on_both() {
         let blames = |resolution: &Resolution| {
-            let text = ConnectFailure::Silent.with_dns_failure(resolution.clone()).to_string();
+            let text = ConnectFailure::NoResponse.with_dns_failure(resolution.clone()).to_string();
             ["DNS", "UDP"].map(|cause| text.contains(cause))
         };
         let mut resolution = Resolver::system().cached("10.0.0.1:7400");

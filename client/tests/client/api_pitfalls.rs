@@ -40,7 +40,7 @@ impl TwoSiblingsNode {
                 ..GetReply::default()
             })),
             Request::Put(write) | Request::Delete(write) if write.key == "silent" => {
-                Reaction::Silence
+                Reaction::Ignore
             }
             Request::Put(write) | Request::Delete(write) => {
                 recorded.lock().unwrap().push(write.clone());

@@ -36,7 +36,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
                 mode: Mode::Strong,
                 ..BucketInfo::default()
             })),
-            Request::Get(_) | Request::Wait(_) => Reaction::Silence,
+            Request::Get(_) | Request::Wait(_) => Reaction::Ignore,
             _ => write_ack(),
         }),
     );

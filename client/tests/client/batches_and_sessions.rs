@@ -26,7 +26,7 @@ async fn each_of_many_has_an_outcome_of_its_own() {
                 ids.lock().unwrap().push((put.op_id.clone(), put.retry));
                 match &put.key[..] {
                     b"conflict" => Reaction::Respond(error(ErrorCode::Conflict)),
-                    b"silence" => Reaction::Silence,
+                    b"silence" => Reaction::Ignore,
                     _ => Reaction::Respond(Response::Written(WriteReply::default())),
                 }
             }
@@ -37,19 +37,19 @@ async fn each_of_many_has_an_outcome_of_its_own() {
                 busy.fetch_add(1, Ordering::SeqCst);
                 Reaction::Respond(Response::Got(GetReply::default()))
             }
-            _ => Reaction::Silence,
+            _ => Reaction::Ignore,
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     let bucket = client.bucket("b");
     let explicit_id = client.op_id();
     let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
-    let [a, conflict, silence, b] = puts;
-    let silence = silence.timeout(SHORT_TIMEOUT);
+    let [a, conflict, no_response, b] = puts;
+    let no_response = no_response.timeout(SHORT_TIMEOUT);
     let puts = [
         a,
         conflict,
-        silence,
+        no_response,
         b,
         bucket.put("named", "v").op_id(explicit_id),
     ];
@@ -134,7 +134,7 @@ async fn a_session_brings_along_what_it_has_seen() {
                         ..WriteReply::default()
                     }))
                 }
-                _ => Reaction::Silence,
+                _ => Reaction::Ignore,
             }
         }),
     );

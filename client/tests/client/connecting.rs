@@ -62,9 +62,9 @@ async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
 #[tokio::test]
 async fn errors_name_dns_or_the_network() {
     let cluster = MockCluster::start(1, store_handler());
-    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let silent = silent.local_addr().unwrap().to_string();
-    for (address, cause) in [(&*silent, "UDP is blocked"), ("db.invalid:1", "DNS")] {
+    let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let unresponsive = unresponsive.local_addr().unwrap().to_string();
+    for (address, cause) in [(&*unresponsive, "UDP is blocked"), ("db.invalid:1", "DNS")] {
         let builder = Client::builder(&cluster.profile).timeout(Duration::from_secs(1));
         let error = builder.pin(address).connect().await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");

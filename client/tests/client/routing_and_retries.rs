@@ -32,7 +32,7 @@ async fn a_request_that_is_dropped_is_cancelled() {
         1,
         handler(move |_, _| {
             count.fetch_add(1, Ordering::SeqCst);
-            Reaction::Silence
+            Reaction::Ignore
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -146,7 +146,7 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
         handler(move |_, request| {
             // One read in fifty gets no answer, on any node.
             match counter.fetch_add(1, Ordering::SeqCst) % 50 {
-                49 => Reaction::Silence,
+                49 => Reaction::Ignore,
                 _ => Reaction::Respond(store.respond(request)),
             }
         }),
@@ -243,7 +243,7 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
 #[tokio::test]
 async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
     // Answers never arrive, so all requests stay unfinished.
-    let cluster = MockCluster::start(1, handler(|_, _| Reaction::Silence));
+    let cluster = MockCluster::start(1, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![7; 3 << 20]);
     let mut tasks = tokio::task::JoinSet::new();

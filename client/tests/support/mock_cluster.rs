@@ -33,7 +33,7 @@ pub enum Reaction {
     /// Answer after this time.
     RespondAfter(Duration, Response),
     /// Never answer.
-    Silence,
+    Ignore,
     /// Close the connection.
     HangUp,
     /// Send invalid bytes.
@@ -283,7 +283,7 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
                         queue.send(encode(&response, id)).await.ok()
                     });
                 }
-                Reaction::Silence => {
+                Reaction::Ignore => {
                     if frame.kind == kind::HELLO {
                         let reply = HelloReply::new(1, CLUSTER_ID, format!("n{}", number + 1), 1);
                         let mut out = BytesMut::new();
@@ -306,12 +306,12 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
 fn react(frame: &Frame, state: &ConnectionContext) -> Reaction {
     if frame.kind == kind::CANCEL {
         state.cancelled.fetch_add(1, Ordering::SeqCst);
-        return Reaction::Silence;
+        return Reaction::Ignore;
     }
     if frame.kind == kind::HELLO {
         let hello: Hello = decode_body(&frame.body).unwrap();
         hello.negotiate(CLUSTER_ID).unwrap();
-        return Reaction::Silence;
+        return Reaction::Ignore;
     }
     match Request::decode(frame.kind, &frame.body).unwrap() {
         Request::Ring => Reaction::Respond(Response::Ring(RingReply {

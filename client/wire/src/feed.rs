@@ -83,7 +83,8 @@ pub struct FeedReply {
     /// True if no write is missing that a majority of its replicas had acknowledged before the request.
     pub current: bool,
     /// The members whose logs could not be read.
-    pub silent: Vec<String>,
+    #[serde(rename = "silent")]
+    pub unresponsive: Vec<String>,
     /// True if the node cannot read some key from a majority of its replicas, so that the feed cannot become
     /// current there. Ask another node for the next page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -406,7 +406,8 @@ pub struct VerifyPage {
     #[serde(rename = "changing")]
     pub changing_keys: u64,
     /// Nodes that are down or did not answer.
-    pub silent: Vec<String>,
+    #[serde(rename = "silent")]
+    pub unresponsive: Vec<String>,
     /// Nodes whose store is so damaged that their keys cannot be listed.
     #[serde(rename = "unlisted")]
     pub unlistable_nodes: Vec<String>,

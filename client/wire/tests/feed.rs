@@ -72,7 +72,7 @@ fn a_page_has_these_bytes() {
         cursor: bytes("n"),
         snapshot_ends: true,
         current: true,
-        silent: Vec::new(),
+        unresponsive: Vec::new(),
         stalled: false,
     });
     let golden = "5b000000700000010100000000000000\

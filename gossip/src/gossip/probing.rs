@@ -84,15 +84,15 @@ impl Gossip {
     }
 
     pub(super) fn expire_relays(&mut self, now: Instant) {
-        let mut silent = Vec::new();
+        let mut nacks_due = Vec::new();
         self.relays.retain(|_, relay| {
             if relay.nack_at.is_some_and(|at| at <= now) {
                 relay.nack_at = None;
-                silent.push((relay.requester, relay.requester_sequence));
+                nacks_due.push((relay.requester, relay.requester_sequence));
             }
             now < relay.expires_at
         });
-        for (node, sequence) in silent {
+        for (node, sequence) in nacks_due {
             self.send(node, MessageKind::Nack(sequence));
         }
     }
@@ -132,8 +132,8 @@ impl Gossip {
         // sign that this process is unhealthy.
         let no_helpers = u32::from(!probe.is_indirect || self.members.len() < 2);
         let row = self.members.get_mut(&target)?;
-        let silent = self.config.probe_interval <= now.since(row.last_message_at);
-        if row.update.state == MemberState::Down || !silent {
+        let is_unresponsive = self.config.probe_interval <= now.since(row.last_message_at);
+        if row.update.state == MemberState::Down || !is_unresponsive {
             row.missed_last_probe = false;
             return None;
         }

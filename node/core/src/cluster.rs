@@ -376,9 +376,9 @@ impl Cluster {
     /// True if this node reaches more than half of the ring's members, or of a site that can work alone. It
     /// reaches itself.
     pub(crate) fn reaches_majority(&self) -> bool {
-        let lost: Vec<NodeId> = self.unreachable_members().collect();
-        2 * lost.len() < self.ring.members().len()
-            || self.is_majority_of_site(|node| !lost.contains(&node))
+        let unreachable: Vec<NodeId> = self.unreachable_members().collect();
+        2 * unreachable.len() < self.ring.members().len()
+            || self.is_majority_of_site(|node| !unreachable.contains(&node))
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.

@@ -456,7 +456,7 @@ impl Host {
                 Output::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
-                    if matches!(event, Event::RingChanged { .. } | Event::OutOfReach { .. }) {
+                    if matches!(event, Event::RingChanged { .. } | Event::PeerUnreachable { .. }) {
                         self.service_changed.notify_one();
                     }
                     let name = |node| inner.node.view().name_of(node);

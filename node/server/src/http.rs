@@ -200,8 +200,8 @@ async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
         return rejection;
     }
     let (members, unreachable) = web.host.member_reachability();
-    let reached = members - unreachable.len();
-    let (status, summary) = if reached > members / 2 {
+    let reachable = members - unreachable.len();
+    let (status, summary) = if reachable > members / 2 {
         (StatusCode::OK, "quorum")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "no quorum")
@@ -211,7 +211,7 @@ async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
     } else {
         format!(" (unreachable: {})", unreachable.join(", "))
     };
-    let text = format!("{summary}: reaches {reached} of {members} members{unreachable}\n");
+    let text = format!("{summary}: reaches {reachable} of {members} members{unreachable}\n");
     (status, text)
 }
 

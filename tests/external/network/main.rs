@@ -119,7 +119,7 @@ fn check_serves(lan: &NetnsCluster, (node, reached): (usize, &[usize]), old: &Re
     let mut shell = lan.shell(node);
     let mut written = Vec::new();
     for (key, replicas) in old {
-        let is_in_reach = replicas.iter().any(|replica| reached.contains(replica));
+        let is_reachable = replicas.iter().any(|replica| reached.contains(replica));
         wait_until("a replica in reach answers", || {
             let got = shell.call(&format!("get default {key} --timeout 1s"));
             let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
@@ -128,7 +128,7 @@ fn check_serves(lan: &NetnsCluster, (node, reached): (usize, &[usize]), old: &Re
                 return Ok(());
             }
             assert_ne!(got["exit"], 3, "{context}");
-            if is_in_reach { Err(context) } else { Ok(()) }
+            if is_reachable { Err(context) } else { Ok(()) }
         });
         let new = format!("{cut}-{node}-{key}");
         put(&mut shell, &new, &new, None);
@@ -178,15 +178,15 @@ fn both_sides_of_a_partitioned_network_read_and_write() {
 
     lan.cut_links(&near, &far[..2]);
     let with_bridge = [&near[..], &far[2..]].concat();
-    let reach = [
+    let reachable = [
         (near[0], &with_bridge[..]),
         (far[0], far),
         (far[2], &[1, 2, 3, 4, 5]),
     ];
-    let mut written = check_all_serve(&lan, reach, &old, "partial");
+    let mut written = check_all_serve(&lan, reachable, &old, "partial");
     lan.split(far);
-    let reach = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
-    written.extend(check_all_serve(&lan, reach, &old, "whole"));
+    let reachable = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
+    written.extend(check_all_serve(&lan, reachable, &old, "whole"));
 
     lan.heal();
     lan.wait_until_all_are_up();

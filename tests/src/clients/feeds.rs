@@ -67,7 +67,7 @@ impl Consumer {
 
     fn apply(&mut self, page: &FeedReply) {
         if self.request.cursor.is_empty() {
-            self.missed_log_head |= !page.silent.is_empty();
+            self.missed_log_head |= !page.unresponsive.is_empty();
         }
         for change in &page.changes {
             let row = MirrorRow {

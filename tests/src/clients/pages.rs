@@ -120,7 +120,7 @@ impl World {
             };
             page.writes.push(write.clone());
             self.queue
-                .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Silence));
+                .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
         }
         let page = self.workload.attempt(
             first.client,

@@ -515,9 +515,9 @@ impl World {
         }
         if self.strong.rng.chance(self.strong.options.cancellations) {
             let (least, most) = CANCEL_AFTER;
-            let silence = Event::ClientOutcome(attempt.serial, CallOutcome::Silence);
+            let timeout = Event::ClientOutcome(attempt.serial, CallOutcome::Timeout);
             let pause = self.strong.rng.between(least, most);
-            self.queue.push(self.now + pause, silence);
+            self.queue.push(self.now + pause, timeout);
         }
         self.send_request(attempt);
     }
@@ -625,7 +625,7 @@ impl World {
         }
         let certain = match outcome {
             CallOutcome::ConnectionRefused => true,
-            CallOutcome::Silence => false,
+            CallOutcome::Timeout => false,
             CallOutcome::Response(response, _) => {
                 !matches!(&**response, Response::Error(error) if error.code == ErrorCode::UnknownOutcome)
             }
@@ -681,7 +681,7 @@ impl World {
                     self.run_strong_op(key, action.clone());
                 }
                 if self.violation.is_none() && self.strong.completed == before {
-                    return Err(strong_availability::silent(key, self.now));
+                    return Err(strong_availability::key_unavailable(key, self.now));
                 }
             }
         }

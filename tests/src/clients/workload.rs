@@ -99,7 +99,7 @@ pub enum CallOutcome {
     /// The node could not be reached, so it certainly did not receive the request.
     ConnectionRefused,
     /// No answer before the client gave up.
-    Silence,
+    Timeout,
 }
 
 impl CallOutcome {
@@ -108,7 +108,7 @@ impl CallOutcome {
     pub fn response(&self) -> Option<&Response> {
         match self {
             Self::Response(response, _) => Some(response),
-            Self::ConnectionRefused | Self::Silence => None,
+            Self::ConnectionRefused | Self::Timeout => None,
         }
     }
 }
@@ -649,7 +649,7 @@ impl Workload {
                     self.retry_chance(response)
                 }
             }
-            CallOutcome::ConnectionRefused | CallOutcome::Silence => self.options.retry,
+            CallOutcome::ConnectionRefused | CallOutcome::Timeout => self.options.retry,
         };
         let Call::Write(index) = attempt.call else {
             return None;

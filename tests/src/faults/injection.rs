@@ -529,7 +529,7 @@ impl World {
             // The connection breaks, and the client notices soon.
             let serial = waiting.attempt.serial;
             self.queue
-                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(serial, CallOutcome::Silence));
+                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(serial, CallOutcome::Timeout));
         }
         if let Some(duration) = duration {
             let fault_end = FaultEnd::Start(node);

@@ -17,6 +17,6 @@ pub fn replicas_differ(key: u32, detail: &str, at: u64) -> CheckResult {
 }
 
 /// Reports that the cluster does not answer, although all faults have ended.
-pub fn silent(detail: &str, at: u64) -> CheckResult {
+pub fn cluster_unresponsive(detail: &str, at: u64) -> CheckResult {
     Err(Violation::new(GUARANTEE, at, detail.to_owned()))
 }

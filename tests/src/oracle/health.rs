@@ -441,7 +441,7 @@ impl World {
         let has_returned = |owner: &usize| {
             let is_old = self.is_healthy(*owner, HealthLevel::Readable, began)
                 && self.are_connected(node, *owner, began);
-            !self.is_away(node, *owner) && !is_old
+            !self.is_unreachable(node, *owner) && !is_old
         };
         has_session(&waiting.attempt.request)
             && self.layout.owners[index_of(key)].iter().any(has_returned)
@@ -454,7 +454,7 @@ impl World {
         let is_degraded = |health: &NodeHealth| began < health.degraded_until;
         // No other replica may have what the session has seen, and nobody watches this one until it is asked.
         let is_far_and_away =
-            |owner: &usize| !self.is_same_site(node, *owner) && self.is_away(node, *owner);
+            |owner: &usize| !self.is_same_site(node, *owner) && self.is_unreachable(node, *owner);
         let may_need_far_replica = has_session(&waiting.attempt.request)
             && self.layout.owners[index_of(key)]
                 .iter()
@@ -480,7 +480,7 @@ impl World {
 
     /// Returns whether a replica cannot answer a node, because it is dead or cut off in either
     /// direction.
-    fn is_away(&self, node: usize, replica: usize) -> bool {
+    fn is_unreachable(&self, node: usize, replica: usize) -> bool {
         let is_cut = |from, to| self.network.is_cut(from, to);
         self.is_down(node, replica) || is_cut(node, replica) || is_cut(replica, node)
     }
@@ -514,7 +514,7 @@ impl World {
                 && !owners.contains(other)
                 && responds(*other)
         });
-        let away = owners.iter().filter(|owner| self.is_away(node, **owner));
+        let away = owners.iter().filter(|owner| self.is_unreachable(node, **owner));
         let away = away.count() * usize::from(self.health.changed_at <= began);
         NodeCount {
             nodes: replicas + fallbacks.count().min(away),

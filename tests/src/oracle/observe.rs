@@ -168,8 +168,8 @@ impl World {
             | NodeEvent::ManyItems { .. }
             | NodeEvent::ReplicasCompared { .. }
             | NodeEvent::Membership(_)
-            | NodeEvent::OutOfReach { .. }
-            | NodeEvent::WithinReach { .. }
+            | NodeEvent::PeerUnreachable { .. }
+            | NodeEvent::PeerReachable { .. }
             | NodeEvent::MemberMoved { .. }
             | NodeEvent::MemberForgotten { .. }
             | NodeEvent::IndexBuilt { .. }

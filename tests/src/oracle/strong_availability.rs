@@ -55,7 +55,7 @@ pub fn rejected_despite_majority(
 
 /// Reports that a key does not answer after all faults have ended.
 #[must_use]
-pub fn silent(key: usize, at: u64) -> Violation {
+pub fn key_unavailable(key: usize, at: u64) -> Violation {
     let detail = format!("strong key {key} does not answer after all faults");
     Violation::new(GUARANTEE, at, detail)
 }

@@ -243,7 +243,7 @@ impl World {
                 let detail = format!("verify finds {difference:?}, and all agree");
                 return maintenance::false_alarm(&detail, self.now);
             }
-            if !page.silent.is_empty() {
+            if !page.unresponsive.is_empty() {
                 continue;
             }
             records += page.records;

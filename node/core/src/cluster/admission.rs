@@ -18,7 +18,7 @@ use crate::{
 
 /// An applicant counts as down after this long without a request to join. It asks every ten seconds, but
 /// some of the members that it asks may be down.
-pub(super) const APPLICANT_SILENCE_MAX: Duration = Duration::from_mins(1);
+pub(super) const APPLICANT_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl Cluster {
     /// True if `node` may do nothing but ask to join. That can be this node itself.
@@ -29,7 +29,7 @@ impl Cluster {
     /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
     pub(crate) fn recently_asked_to_join(&self, node: NodeId) -> bool {
         let pending = self.pending_members.get(&node);
-        pending.is_some_and(|pending| pending.last_seen.elapsed(self.now.mono) < APPLICANT_SILENCE_MAX)
+        pending.is_some_and(|pending| pending.last_seen.elapsed(self.now.mono) < APPLICANT_TIMEOUT)
     }
 
     /// Refuses a request if this node is barred. The error makes the libraries use another node.

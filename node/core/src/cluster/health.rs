@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition};
 
-use super::{Cluster, admission::APPLICANT_SILENCE_MAX, is_ring_member};
+use super::{Cluster, admission::APPLICANT_TIMEOUT, is_ring_member};
 
 /// How long the status shows a member's report that its store cannot be opened. The member repeats it sooner.
 const UNOPENABLE_REPORT_TTL: Duration = Duration::from_secs(15);
@@ -123,7 +123,7 @@ impl Cluster {
     /// Returns the names of the dead members that have asked this node to join within the last minute.
     pub(crate) fn removed_but_running(&self) -> Vec<String> {
         let last_seen = self.health.removed_last_seen.iter();
-        let recent = last_seen.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_SILENCE_MAX);
+        let recent = last_seen.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_TIMEOUT);
         self.names(recent.map(|(node, _)| *node))
     }
 }

@@ -45,7 +45,7 @@ const CLOCK_JUMP_MS: u64 = 2 * CLOCK_SAMPLE_AGE_MAX_MS;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
 const ROUNDS_AFTER_USE: u8 = 5;
 /// In a large cluster, it gets them for this many intervals after it was found out of reach.
-const ROUNDS_AFTER_LOSS: u8 = 60;
+const ROUNDS_WHILE_UNREACHABLE: u8 = 60;
 /// After this many intervals, one more peer gets a heartbeat, so that no reading of a clock gets old.
 const ROUNDS_PER_CLOCK_READ: u64 = 5;
 /// One neighbour that is out of reach may be dead. This many suggest a network partition.
@@ -64,7 +64,7 @@ struct PeerHeartbeats {
     /// The peer's wall clock minus the id of the heartbeat that it has answered last, in milliseconds.
     clock_offset: Option<u64>,
     /// True if the peer is out of reach only because gossip calls it down.
-    is_presumed_lost: bool,
+    is_presumed_down: bool,
     /// True once the peer has got a heartbeat, with this node's addresses.
     knows_our_addresses: bool,
     /// True if the peer gets one heartbeat in the next interval.
@@ -73,7 +73,7 @@ struct PeerHeartbeats {
 
 impl PeerHeartbeats {
     const fn is_unreachable(self) -> bool {
-        self.missed > MISSED_MAX || self.is_presumed_lost
+        self.missed > MISSED_MAX || self.is_presumed_down
     }
 
     const fn is_response_pending(self) -> bool {
@@ -97,31 +97,31 @@ impl PeerHeartbeats {
         if is_watched && is_down && !self.is_unreachable() {
             // Gossip may be wrong. Heartbeats decide until it agrees with them.
             self.rounds_left = self.rounds_left.max(1);
-        } else if (self.is_presumed_lost && !is_down) || (is_up_but_unreachable && !is_watched) {
-            self.mark_reached(out, node);
-        } else if is_down && !is_watched && self.missed == 0 && !self.is_presumed_lost {
-            self.is_presumed_lost = true;
-            out.event(Event::OutOfReach { node });
+        } else if (self.is_presumed_down && !is_down) || (is_up_but_unreachable && !is_watched) {
+            self.mark_reachable(out, node);
+        } else if is_down && !is_watched && self.missed == 0 && !self.is_presumed_down {
+            self.is_presumed_down = true;
+            out.event(Event::PeerUnreachable { node });
         }
         is_watched
     }
 
-    fn mark_reached(&mut self, out: &mut Outbox, node: NodeId) {
+    fn mark_reachable(&mut self, out: &mut Outbox, node: NodeId) {
         if self.is_unreachable() {
-            out.event(Event::WithinReach { node });
-            out.emit(InternalEvent::Reached(node));
+            out.event(Event::PeerReachable { node });
+            out.emit(InternalEvent::PeerReachable(node));
         }
         self.missed = 0;
-        self.is_presumed_lost = false;
+        self.is_presumed_down = false;
     }
 
     /// Counts a heartbeat that the peer must answer.
     fn count_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
-        if std::mem::take(&mut self.is_presumed_lost) {
+        if std::mem::take(&mut self.is_presumed_down) {
             // From now on, only an answer brings the peer back.
             self.missed = MISSED_MAX;
         } else if self.missed == MISSED_MAX {
-            out.event(Event::OutOfReach { node });
+            out.event(Event::PeerUnreachable { node });
         }
         self.missed = self.missed.saturating_add(1);
     }
@@ -261,12 +261,12 @@ impl Heartbeats {
             let is_watched = is_round && peer.begin_round(out, node, gossip, is_large);
             let is_due = is_round && std::mem::take(&mut peer.is_due);
             if is_watched || peer.is_response_pending() {
-                let was_reached = !peer.is_unreachable();
+                let was_reachable = !peer.is_unreachable();
                 peer.count_heartbeat(out, node);
-                let is_lost = was_reached && peer.is_unreachable();
+                let is_lost = was_reachable && peer.is_unreachable();
                 has_lost_neighbour |= is_lost && gossip.is_neighbour(node);
                 if is_lost && is_large {
-                    peer.rounds_left = ROUNDS_AFTER_LOSS;
+                    peer.rounds_left = ROUNDS_WHILE_UNREACHABLE;
                 }
             } else if !is_due {
                 continue;
@@ -362,7 +362,7 @@ impl Heartbeats {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
-        let is_reached = match message {
+        let is_reachable = match message {
             // Answers to requests count too: a busy link may drop heartbeat datagrams while its
             // streams still work.
             Message::HeartbeatResponse { .. }
@@ -376,11 +376,11 @@ impl Heartbeats {
             }
             _ => false,
         };
-        if is_reached {
+        if is_reachable {
             if peer.is_unreachable() {
                 peer.rounds_left = 1;
             }
-            peer.mark_reached(out, from);
+            peer.mark_reachable(out, from);
         }
         // A message from an unreachable peer shows that the link may work again. And in a large cluster, the
         // first heartbeat uses the links that an announcement has opened.

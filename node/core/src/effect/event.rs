@@ -109,12 +109,12 @@ pub enum Event {
     /// Gossip changed its view of a member.
     Membership(MembershipEvent),
     /// A peer has stopped answering this node. Requests no longer wait for it.
-    OutOfReach {
+    PeerUnreachable {
         /// The peer.
         node: NodeId,
     },
     /// A peer that was out of reach answers again.
-    WithinReach {
+    PeerReachable {
         /// The peer.
         node: NodeId,
     },

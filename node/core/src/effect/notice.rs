@@ -95,7 +95,7 @@ pub(crate) enum InternalEvent {
     /// A handoff has ended.
     HandoffEnded(OpHandle, HandoffResult),
     /// A peer that was out of reach answers again.
-    Reached(NodeId),
+    PeerReachable(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no
     /// longer count.
     DirectoryRejected,

@@ -346,9 +346,9 @@ impl HandoffOp {
     /// Stops waiting for receipts, and removes the copies that may go.
     fn remove_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
-            let is_silent = |node: &&NodeId| !self.receipts.has_responded(**node);
+            let is_pending = |node: &&NodeId| !self.receipts.has_responded(**node);
             copy.disposition
-                .get_or_insert_with(|| match copy.recipients.iter().find(is_silent) {
+                .get_or_insert_with(|| match copy.recipients.iter().find(is_pending) {
                     Some(node) => Disposition::Keep(HandoffOutcome::TimedOut(*node)),
                     None => Disposition::Delete(HandoffOutcome::Delivered),
                 });

@@ -190,7 +190,7 @@ impl Components {
             InternalEvent::NeedsPaxosRound(key) => {
                 strong::start::repropose_state(&mut shared.cx(), operations, &key);
             }
-            InternalEvent::Reached(node) => {
+            InternalEvent::PeerReachable(node) => {
                 self.anti_entropy.on_peer_up(&mut shared.cx(), node);
                 self.hints.on_peer_up(&mut shared.cx(), node);
             }

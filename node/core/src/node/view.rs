@@ -260,7 +260,7 @@ impl<'a> StateView<'a> {
 
     /// The members of the ring that have stopped answering this node.
     #[must_use]
-    pub fn out_of_reach(self) -> Vec<NodeId> {
+    pub fn unreachable_members(self) -> Vec<NodeId> {
         self.shared.cluster.unreachable_members().collect()
     }
 

@@ -211,7 +211,7 @@ impl WriteOp {
             WritePhase::Applying(local) => local.on_timeout(cx, &mut self.coordinator),
             WritePhase::Replicating(replication, _) => {
                 replication.resend_due(cx);
-                replication.replace_silent_nodes(cx);
+                replication.replace_unresponsive_nodes(cx);
                 return self.reply_if_quorum_met(cx);
             }
         };

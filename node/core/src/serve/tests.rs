@@ -224,8 +224,8 @@ fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
     fixture.ack_durable(fallback, first);
     fixture.ack_durable(slow, first);
     fixture.advance_ms(5_000);
-    let (to, (second, silent)) = take_hints(&mut fixture)[0];
-    assert!(to == fallback && silent != slow);
+    let (to, (second, unresponsive)) = take_hints(&mut fixture)[0];
+    assert!(to == fallback && unresponsive != slow);
     fixture.ack_durable(fallback, first);
     assert!(fixture.reply(put).is_none(), "that is the old receipt");
     fixture.ack_durable(fallback, second);

@@ -77,7 +77,7 @@ impl Host {
                 in_flight: inner.node.view().in_flight(),
                 epoch: inner.node.view().config().epoch.get(),
                 members,
-                out_of_reach: inner.node.view().out_of_reach().len(),
+                unreachable: inner.node.view().unreachable_members().len(),
                 uptime: self.clock.mono().since(Instant::START),
                 busy_time: inner.busy_time,
                 reads_in_flight: inner.reads_in_flight,

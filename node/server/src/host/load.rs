@@ -33,7 +33,7 @@ impl Host {
             report.is_dashboard_open = is_watching;
             let message = Message::Load(Box::new(report));
             let now = self.report_time_ms() / 1_000;
-            for (peer, link, is_neighbour) in self.links_within_reach() {
+            for (peer, link, is_neighbour) in self.reachable_links() {
                 if (is_neighbour && !is_empty) || is_watching || watchers.contains(&peer) {
                     link.send(TrafficClass::Data, &message, &self.metrics);
                 }
@@ -43,7 +43,7 @@ impl Host {
     }
 
     /// Returns each peer that this node reaches, with its link, and whether it is a neighbour.
-    fn links_within_reach(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
+    fn reachable_links(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
         let links = self.peer_links().into_iter();
         let inner = self.inner();
         let view = inner.node.view();
@@ -63,7 +63,7 @@ impl Host {
         if missed.is_empty() {
             return;
         }
-        let links = self.links_within_reach().into_iter();
+        let links = self.reachable_links().into_iter();
         for (_, link, _) in links.filter(|(peer, ..)| *peer == from) {
             for report in &missed {
                 let message = Message::Load(Box::new(report.clone()));

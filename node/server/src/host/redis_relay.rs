@@ -60,7 +60,7 @@ impl Host {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.peer_links() {
             let max_wait = || {
-                if self.inner().node.view().out_of_reach().contains(&peer) {
+                if self.inner().node.view().unreachable_members().contains(&peer) {
                     return Duration::ZERO;
                 }
                 BACKPRESSURE_TIMEOUT

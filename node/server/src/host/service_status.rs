@@ -26,7 +26,7 @@ pub(crate) struct ServiceStatus {
     /// The number of members of the ring.
     pub(crate) members: usize,
     /// How many of the members this node reaches. It reaches itself.
-    pub(crate) reached: usize,
+    pub(crate) reachable: usize,
 }
 
 impl Host {
@@ -45,7 +45,7 @@ impl Host {
         ServiceStatus {
             stage,
             members: view.ring_size(),
-            reached: view.ring_size() - view.out_of_reach().len(),
+            reachable: view.ring_size() - view.unreachable_members().len(),
         }
     }
 
@@ -56,7 +56,7 @@ impl Host {
         let view = inner.node.view();
         let needed = view.members_for_majority();
         let unreachable = view
-            .out_of_reach()
+            .unreachable_members()
             .into_iter()
             .filter(|id| needed.contains(id));
         let mut names: Vec<_> = unreachable.map(|id| view.name_of(id)).collect();

@@ -53,7 +53,7 @@ pub(super) async fn measure(
         .map(|item| Token::of(seed, &bucket, &item.key));
     Ok(Json(SizeView::new(&BucketSample {
         listed: &listed,
-        reached: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
+        last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
         sizes: &reader.sample_sizes(&listed).await?,
     })))
 }

@@ -68,7 +68,8 @@ pub(super) struct FeedView<'a> {
     cursor: String,
     snapshot_ends: bool,
     current: bool,
-    silent: &'a [String],
+    #[serde(rename = "silent")]
+    unresponsive: &'a [String],
     /// Present if this node cannot read some key from a majority. Ask another node for the next page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stalled: bool,
@@ -142,7 +143,7 @@ pub(super) async fn follow(
                 cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
                 snapshot_ends: page.snapshot_ends,
                 current: page.current,
-                silent: &page.silent,
+                unresponsive: &page.unresponsive,
                 stalled: page.stalled,
             },
         ));
@@ -299,6 +300,6 @@ fn write_events(text: &mut String, page: &FeedReply) -> std::fmt::Result {
         )?;
     }
     let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();
-    let data = json!({ "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.silent });
+    let data = json!({ "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.unresponsive });
     write!(text, "event: page\nid: {cursor}\ndata: {data}\n\n")
 }

@@ -502,7 +502,7 @@ impl Link {
                 .inspect_err(|_| self.check_close_code(&connection))?;
             Ok((connection, (send, frames)))
         };
-        let silence = async {
+        let timed_out = async {
             sleep(QUEUE_TIMEOUT).await;
             // Control messages have memory of their own. Without them, a slow handshake would be in vain.
             for send_queue in [&self.data, &self.bulk, &self.pubsub] {
@@ -513,7 +513,7 @@ impl Link {
         let result = tokio::select! {
             biased;
             dialled = dialled => dialled,
-            () = silence => Err(ConnectFailure::timed_out(&self.address).into()),
+            () = timed_out => Err(ConnectFailure::timed_out(&self.address).into()),
         };
         let rejection = opened.as_ref().and_then(certificate_rejection);
         rejection.map_or(result, |why| Err(why.into()))

@@ -91,8 +91,8 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
                 MemberState::Down => tracing::warn!(node, "down"),
             }
         }
-        Event::OutOfReach { node } => tracing::warn!(node = name(*node), "unreachable"),
-        Event::WithinReach { node } => tracing::info!(node = name(*node), "reachable"),
+        Event::PeerUnreachable { node } => tracing::warn!(node = name(*node), "unreachable"),
+        Event::PeerReachable { node } => tracing::info!(node = name(*node), "reachable"),
         Event::ReplicasCompared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }

@@ -155,7 +155,7 @@ pub(crate) struct Metrics {
     in_flight: Gauge,
     epoch: Gauge,
     members: Family<Label, Gauge>,
-    out_of_reach: Gauge,
+    unreachable: Gauge,
     uptime: Gauge<f64, AtomicU64>,
     busy_time: Counter<f64, AtomicU64>,
     reads_in_flight: Gauge,
@@ -171,7 +171,7 @@ pub(crate) struct GaugeSnapshot {
     /// The numbers of members that are up, suspect and down, in this order.
     pub(crate) members: [usize; 3],
     /// The number of members that have stopped answering this node.
-    pub(crate) out_of_reach: usize,
+    pub(crate) unreachable: usize,
     pub(crate) uptime: Duration,
     /// The total time that the node's state machine has spent processing inputs.
     pub(crate) busy_time: Duration,
@@ -304,7 +304,7 @@ impl Metrics {
             epoch: register(&mut registry, "ring_version", "Epoch of the current ring"),
             in_flight: register(&mut registry, "requests_inflight", "Requests in progress"),
             members: register_family(&mut registry, "members", "Members by state, as seen here"),
-            out_of_reach: register(
+            unreachable: register(
                 &mut registry,
                 "members_unreachable",
                 "Members that this node cannot reach",
@@ -420,7 +420,7 @@ impl Metrics {
                 .get_or_create(&[("state", state)])
                 .set(gauge(count));
         }
-        self.out_of_reach.set(gauge(now.out_of_reach));
+        self.unreachable.set(gauge(now.unreachable));
         self.background.set_time_share_gauge(now.background_share);
         self.background.set_repaired_gauge(now.repaired_records);
         self.background.update_job_times(&now.job_times);
@@ -489,7 +489,7 @@ mod tests {
             in_flight: 3,
             epoch: 4,
             members: [2, 0, 1],
-            out_of_reach: 1,
+            unreachable: 1,
             uptime: Duration::from_secs(7),
             busy_time: Duration::from_secs(1),
             reads_in_flight: 0,

@@ -100,7 +100,7 @@ enum AcceptError {
     #[error(transparent)]
     Full(#[from] PortFull),
     #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
-    Silent,
+    HandshakeTimeout,
 }
 
 impl QuicAcceptor {
@@ -157,7 +157,7 @@ impl QuicAcceptor {
                 (Some(user), outcome)
             }
             Ok(Err(rejection)) => (None, Err(rejection)),
-            Err(_) => (None, Err(AcceptError::Silent)),
+            Err(_) => (None, Err(AcceptError::HandshakeTimeout)),
         };
         match outcome {
             Ok(()) => {}
@@ -169,7 +169,7 @@ impl QuicAcceptor {
             {
                 tracing::debug!(%address, %why, "connection lost");
             }
-            Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::HandshakeTimeout) => tracing::debug!(%address, "connection silent"),
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(rejection) => {
                 audit::log_rejection(
@@ -259,7 +259,7 @@ impl QuicAcceptor {
         };
         let exchange = timeout(HANDSHAKE_TIMEOUT, exchange)
             .await
-            .unwrap_or(Err(AcceptError::Silent));
+            .unwrap_or(Err(AcceptError::HandshakeTimeout));
         if let Err(rejection) = &exchange {
             connection.close(
                 quic_close_code(close::HELLO),

@@ -120,7 +120,7 @@ fn replication_section(frontend: &RedisFrontend, text: &mut InfoText) {
     text.field("connected_slaves", 0);
     text.field("ring_epoch", frontend.host.ring_epoch());
     text.field("ring_members", service.members);
-    text.field("ring_members_reached", service.reached);
+    text.field("ring_members_reached", service.reachable);
 }
 
 fn cpu_section(_: &RedisFrontend, text: &mut InfoText) {

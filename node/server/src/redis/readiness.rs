@@ -121,19 +121,19 @@ impl Readiness {
     /// Fails if this node lacks the quorum in each of these buckets.
     pub(super) fn check_quorum(&self, buckets: &[String]) -> Result<(), Reply> {
         let ServiceStatus {
-            members, reached, ..
+            members, reachable, ..
         } = self.host.service_status();
         // The first command creates a missing bucket, which needs a majority of all members.
         if self
             .host
             .has_quorum(buckets)
-            .unwrap_or(members < 2 * reached)
+            .unwrap_or(members < 2 * reachable)
         {
             return Ok(());
         }
         let name = &self.host.name;
         Err(Reply::Error(format!(
-            "CLUSTERDOWN {name} reaches only {reached} of {members} nodes, and has no quorum: \
+            "CLUSTERDOWN {name} reaches only {reachable} of {members} nodes, and has no quorum: \
              use another node, or start the others"
         )))
     }

@@ -25,7 +25,8 @@ pub struct TopView<'a> {
     /// The largest keys that were read or written in the last 5 to 10 minutes.
     largest: Vec<LargeKeyView<'a>>,
     /// The nodes that did not answer.
-    silent: &'a [String],
+    #[serde(rename = "silent")]
+    unresponsive: &'a [String],
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -82,7 +83,7 @@ impl<'a> TopView<'a> {
             buckets: buckets.collect(),
             users: users.collect(),
             largest: largest.collect(),
-            silent: &report.silent,
+            unresponsive: &report.silent,
         }
     }
 }
@@ -93,7 +94,8 @@ pub struct SlowView<'a> {
     /// The slowest comes first.
     requests: Vec<SlowRequestView<'a>>,
     /// The nodes that did not answer.
-    silent: &'a [String],
+    #[serde(rename = "silent")]
+    unresponsive: &'a [String],
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -142,7 +144,7 @@ impl<'a> SlowView<'a> {
         };
         Self {
             requests: report.requests.iter().map(view).collect(),
-            silent: &report.silent,
+            unresponsive: &report.silent,
         }
     }
 }

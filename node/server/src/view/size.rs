@@ -45,7 +45,7 @@ pub(crate) struct BucketSample<'a> {
     /// The start of the listing.
     pub(crate) listed: &'a [KeyItem],
     /// The token of the last listed key. `None` if the listing is complete.
-    pub(crate) reached: Option<Token>,
+    pub(crate) last_token: Option<Token>,
     /// The sizes of some of the listed items.
     pub(crate) sizes: &'a [usize],
 }
@@ -54,7 +54,7 @@ impl SizeView {
     pub(crate) fn new(sample: &BucketSample<'_>) -> Self {
         let BucketSample {
             listed,
-            reached,
+            last_token,
             sizes,
         } = *sample;
         let collections: Vec<_> = listed.chunk_by(|a, b| a.key == b.key).collect();
@@ -62,7 +62,7 @@ impl SizeView {
         // The last collection may be cut off, so an estimate uses only what lies before it.
         let whole_items = listed.len() - collections.last().map_or(0, |last| last.len());
         let is_representative = collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
-        let ([keys, items], accuracy) = match reached {
+        let ([keys, items], accuracy) = match last_token {
             // An item without a digest has too many damaged copies, and may not exist.
             None if listed.iter().any(|item| item.digest.is_none()) => (seen, Accuracy::Estimate),
             None => (seen, Accuracy::Exact),
@@ -112,7 +112,7 @@ mod tests {
         all.sort_by_cached_key(|item| token(&item.key).get());
         SizeView::new(&BucketSample {
             listed: &all[..listed],
-            reached: (listed < all.len()).then(|| token(&all[listed - 1].key)),
+            last_token: (listed < all.len()).then(|| token(&all[listed - 1].key)),
             sizes: &[10, 30][..listed.min(2)],
         })
     }

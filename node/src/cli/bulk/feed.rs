@@ -148,9 +148,9 @@ impl FeedArgs {
 /// Says why a page is stalled.
 fn stall_reason(page: &FeedReply) -> String {
     let reason = "at least one key cannot be read from a majority of its replicas";
-    match &page.silent[..] {
+    match &page.unresponsive[..] {
         [] => reason.to_owned(),
-        silent => format!("{reason} (no response from {})", silent.join(", ")),
+        nodes => format!("{reason} (no response from {})", nodes.join(", ")),
     }
 }
 

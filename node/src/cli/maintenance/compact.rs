@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 /// A node that has not answered for this long counts as failed. Shorter silences are normal while a
 /// store reopens.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Give back the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node cannot.
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ impl NodeCompaction {
         if self.has_ended() {
             return self.status.failure.as_deref();
         }
-        (self.responded_at.elapsed() > SILENCE_MAX).then_some("it is not responding")
+        (self.responded_at.elapsed() > RESPONSE_TIMEOUT).then_some("it is not responding")
     }
 
     fn row(&self) -> [String; 4] {

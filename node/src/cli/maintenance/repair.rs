@@ -74,7 +74,7 @@ fn lines(reply: &RepairReport) -> Vec<String> {
 }
 
 /// Returns a line for each node that did not answer.
-fn silent(reply: &RepairReport) -> impl Iterator<Item = String> {
+fn unresponsive_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
     reply
         .silent
         .iter()
@@ -93,7 +93,7 @@ fn pending_reasons(reply: &RepairReport) -> Vec<String> {
         let trouble = trouble.as_deref().unwrap_or("not compared yet");
         format!("{node} and {peer}: {trouble}")
     });
-    silent(reply).chain(unfinished).collect()
+    unresponsive_lines(reply).chain(unfinished).collect()
 }
 
 /// Marks the pairs as not done whose last comparison is older than `age`, and returns whether there were any.
@@ -133,7 +133,7 @@ impl RepairArgs {
         if !self.wait {
             return out.print(SyncView::new(&reply), || {
                 let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
-                lines.extend(silent(&reply).map(|reason| format!("! {reason}")));
+                lines.extend(unresponsive_lines(&reply).map(|reason| format!("! {reason}")));
                 lines
             });
         }

@@ -72,7 +72,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
         ]
     });
     let mut lines = table(columns, responded);
-    lines.extend(silent(rows).map(|node| format!("{node} is not responding")));
+    lines.extend(unresponsive_nodes(rows).map(|node| format!("{node} is not responding")));
     lines
 }
 
@@ -91,7 +91,7 @@ impl ScrubArgs {
             out.print(scrubs_json(&rows, &awaited), || {
                 let names: Vec<&str> = awaited.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
-                lines.extend(silent(&rows).map(|node| format!("{node} is not responding")));
+                lines.extend(unresponsive_nodes(&rows).map(|node| format!("{node} is not responding")));
                 lines
             })?;
             return Ok(0);
@@ -174,9 +174,9 @@ fn record_awaited_scrubs(awaited: &mut BTreeMap<String, u64>, rows: &[ScrubStatu
     }
 }
 
-fn silent(rows: &[ScrubStatus]) -> impl Iterator<Item = &str> {
-    let silent = rows.iter().filter(|row| row.silent);
-    silent.map(|row| row.node.as_str())
+fn unresponsive_nodes(rows: &[ScrubStatus]) -> impl Iterator<Item = &str> {
+    let unresponsive = rows.iter().filter(|row| row.silent);
+    unresponsive.map(|row| row.node.as_str())
 }
 
 /// The nodes that have not finished.

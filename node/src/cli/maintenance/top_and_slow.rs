@@ -87,8 +87,8 @@ fn cell(bytes: impl AsRef<[u8]>) -> String {
     chars.into_iter().collect()
 }
 
-fn silent_line(silent: &[String]) -> Option<String> {
-    (!silent.is_empty()).then(|| format!("! no response from {}", silent.join(", ")))
+fn unresponsive_line(nodes: &[String]) -> Option<String> {
+    (!nodes.is_empty()).then(|| format!("! no response from {}", nodes.join(", ")))
 }
 
 fn top_lines(report: &TopReport) -> Vec<String> {
@@ -126,7 +126,7 @@ fn top_lines(report: &TopReport) -> Vec<String> {
         ));
     }
     let mut lines = parts.join(&String::new());
-    lines.extend(silent_line(&report.silent));
+    lines.extend(unresponsive_line(&report.silent));
     lines
 }
 
@@ -166,7 +166,7 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
     };
     lines.extend(wait_causes_line(&report.requests));
     lines.extend(message_lines(&report.requests));
-    lines.extend(silent_line(&report.silent));
+    lines.extend(unresponsive_line(&report.silent));
     lines
 }
 

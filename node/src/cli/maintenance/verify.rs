@@ -40,7 +40,7 @@ struct VerifyTotals {
     bytes: u64,
     changing_keys: u64,
     differences: u64,
-    silent: BTreeSet<String>,
+    unresponsive: BTreeSet<String>,
     unlistable_nodes: BTreeSet<String>,
     under_replicated: Option<UnderReplicated>,
 }
@@ -51,12 +51,12 @@ impl VerifyTotals {
         self.bytes += page.bytes;
         self.changing_keys += page.changing_keys;
         self.differences += page.differences.len() as u64;
-        self.silent.extend(page.silent.iter().cloned());
+        self.unresponsive.extend(page.unresponsive.iter().cloned());
         self.unlistable_nodes.extend(page.unlistable_nodes.iter().cloned());
     }
 
     fn is_clean(&self) -> bool {
-        self.differences == 0 && self.silent.is_empty() && self.unlistable_nodes.is_empty()
+        self.differences == 0 && self.unresponsive.is_empty() && self.unlistable_nodes.is_empty()
     }
 
     fn lines(&self, seconds: u64) -> Vec<String> {
@@ -67,7 +67,7 @@ impl VerifyTotals {
             "{records} records read, {size}, in {took}: {}",
             match self.differences {
                 0 if !self.unlistable_nodes.is_empty() => "other records cannot be read".to_owned(),
-                0 if !self.silent.is_empty() => "not all nodes were checked".to_owned(),
+                0 if !self.unresponsive.is_empty() => "not all nodes were checked".to_owned(),
                 0 if self.under_replicated.is_some() =>
                     "no differences found, but replicas are missing".to_owned(),
                 0 => "no problems".to_owned(),
@@ -81,7 +81,7 @@ impl VerifyTotals {
                 "{count} keys changed during every attempt, and were not compared"
             ));
         }
-        for node in &self.silent {
+        for node in &self.unresponsive {
             lines.push(format!(
                 "{node} is down or unreachable, so some of its records were not checked"
             ));
@@ -170,7 +170,7 @@ impl VerifyArgs {
         let json = json!({
             "ok": totals.is_clean(), "records": totals.records, "bytes": totals.bytes,
             "differences": listed, "differences_total": totals.differences,
-            "changing": totals.changing_keys, "silent": totals.silent, "unlisted": totals.unlistable_nodes,
+            "changing": totals.changing_keys, "silent": totals.unresponsive, "unlisted": totals.unlistable_nodes,
             "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
         out.print(json, || totals.lines(seconds))?;

@@ -274,7 +274,7 @@ impl World {
             );
         }
         // The quorum has answered, but the silent owner may still apply the write, so "no" would be wrong.
-        let has_silent_coordinator = error.code == ErrorCode::UnknownOutcome
+        let is_coordinator_unresponsive = error.code == ErrorCode::UnknownOutcome
             && matches!(
                 error.cause,
                 Some(
@@ -285,7 +285,7 @@ impl World {
                 )
             )
             && owners.iter().any(|owner| !healthy.contains(owner));
-        if has_silent_coordinator {
+        if is_coordinator_unresponsive {
             let reason = "a write does not fit its key, and its first coordinator is silent";
             return self.excuse_refusal(GUARANTEE, route, FailureCause::Transient(reason), error);
         }

@@ -38,7 +38,7 @@ impl World {
             return;
         }
         let all = 0..self.processes.len();
-        let present: Vec<usize> = all.filter(|other| !self.is_away(node, *other)).collect();
+        let present: Vec<usize> = all.filter(|other| !self.is_unreachable(node, *other)).collect();
         let is_healthy = |one: &usize| {
             let is_connected = |other: &usize| self.are_connected(*one, *other, since);
             self.is_healthy(*one, HealthLevel::HasSpace, since) && present.iter().all(is_connected)

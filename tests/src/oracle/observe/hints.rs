@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A replica counts as silent after this many nanoseconds without an answer.
-const SILENT: u64 = 10_000_000;
+const UNRESPONSIVE_AFTER: u64 = 10_000_000;
 
 /// Counts of hints and fallbacks.
 #[derive(Clone, Debug, Default)]
@@ -105,10 +105,10 @@ impl World {
         // A coordinator restarts its writes in a new epoch, and forgets which replicas reported overload.
         let began = self.now.saturating_sub(self.workload.client_timeout());
         let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);
-        let silent = |sent: &Option<u64>| sent.is_some_and(|sent| sent + SILENT <= self.now);
+        let is_unresponsive = |sent: &Option<u64>| sent.is_some_and(|sent| sent + UNRESPONSIVE_AFTER <= self.now);
         let overloaded = self.fallbacks.overloaded.get(&requested);
         if first
-            && overloaded.is_some_and(|sent| !silent(sent))
+            && overloaded.is_some_and(|sent| !is_unresponsive(sent))
             && !excuse_if(
                 moves,
                 hints::GUARANTEE,

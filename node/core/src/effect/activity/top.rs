@@ -218,7 +218,7 @@ impl TopTracker {
 }
 
 /// Returns the report of a cluster, from those of its nodes.
-pub(crate) fn merge(reports: &[&TopReport], silent: Vec<String>) -> TopReport {
+pub(crate) fn merge(reports: &[&TopReport], unresponsive: Vec<String>) -> TopReport {
     let names = |list: fn(&TopReport) -> &[BusyName]| {
         let entries = reports.iter().flat_map(|report| list(report));
         let entries = entries.map(|entry| (&entry.name, entry.per_minute));
@@ -249,6 +249,6 @@ pub(crate) fn merge(reports: &[&TopReport], silent: Vec<String>) -> TopReport {
         buckets: names(|report| &report.buckets),
         users: names(|report| &report.users),
         largest: largest.collect(),
-        silent,
+        silent: unresponsive,
     }
 }

@@ -332,9 +332,9 @@ impl ConfigChangeOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Propagating { .. } => {
-                let silent = cx.cluster.names_with_conditions(self.unconfirmed_nodes(cx));
+                let unconfirmed = cx.cluster.names_with_conditions(self.unconfirmed_nodes(cx));
                 let message = format!(
-                    "the change to {subject} is committed, but not confirmed by {silent}; those nodes \
+                    "the change to {subject} is committed, but not confirmed by {unconfirmed}; those nodes \
                      will apply it when they are reachable again"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)

@@ -125,8 +125,8 @@ impl FinalizeOp {
         if cx.now.mono < self.deadline {
             return self.wait();
         }
-        let silent = cx.cluster.names(self.raise_calls.pending()).join(", ");
-        let message = format!("finalizing has begun, but was not confirmed by {silent}. {RETRY_ADVICE}");
+        let unconfirmed = cx.cluster.names(self.raise_calls.pending()).join(", ");
+        let message = format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
         cx.fail(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),

@@ -282,10 +282,10 @@ impl Voting {
 /// Sends the ballot's current Paxos message to the voters that have not answered it.
 fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
     let epoch = RingEpoch::new(proposer.epoch());
-    let Some((ballot, value, silent)) = proposer.pending_request() else {
+    let Some((ballot, value, pending)) = proposer.pending_request() else {
         return;
     };
-    for node in silent {
+    for node in pending {
         let message = match &value {
             None => RingMessage::Prepare { epoch, ballot },
             Some(value) => RingMessage::Propose {

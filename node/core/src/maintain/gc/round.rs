@@ -118,8 +118,8 @@ impl TombstoneGc {
         if now < round.deadline {
             return round.calls.resend_if_due(cx);
         }
-        let silent = round.calls.pending().next().unwrap_or(cx.cluster.me);
-        self.abandon_round(cx, silent, "is not responding");
+        let unresponsive = round.calls.pending().next().unwrap_or(cx.cluster.me);
+        self.abandon_round(cx, unresponsive, "is not responding");
     }
 
     /// Abandons the current GC round, because answers under the previous ring no longer count.

@@ -420,7 +420,7 @@ impl FeedOp {
         let before = self.cursor.stage;
         self.page.current = self.is_majority(|node| at_head.contains(&node));
         self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_caught_up);
-        self.page.silent = self.silent_member_names(cx);
+        self.page.unresponsive = self.unresponsive_members(cx);
         // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
         let has_progressed = has_moved && self.has_majority();
         self.page.stalled = !self.page.current && !has_progressed;
@@ -468,7 +468,7 @@ impl FeedOp {
         self.wait()
     }
 
-    fn silent_member_names(&self, cx: &Cx<'_>) -> Vec<String> {
+    fn unresponsive_members(&self, cx: &Cx<'_>) -> Vec<String> {
         let members = self
             .cursor
             .followed_members(cx.cluster)
@@ -488,12 +488,12 @@ impl FeedOp {
     }
 
     fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
-        let silent = match &self.silent_member_names(cx)[..] {
+        let unresponsive = match &self.unresponsive_members(cx)[..] {
             [] => String::new(),
             names => format!(" (no response from {})", names.join(", ")),
         };
         let message = format!(
-            "{} cannot read a key in the feed from a majority of its replicas{silent}. Try \
+            "{} cannot read a key in the feed from a majority of its replicas{unresponsive}. Try \
              another node, or try again later; the cursor stays valid",
             cx.cluster.name(cx.cluster.me)
         );

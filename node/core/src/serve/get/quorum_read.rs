@@ -554,14 +554,14 @@ impl ReadOp {
 
     fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
         let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
-        let silent = owners.missing_voters(|node| self.has_responded(node));
+        let unresponsive = owners.missing_voters(|node| self.has_responded(node));
         let message = format!(
             "{} of {} replicas of key {} responded, but none has every version that this session \
              has seen (no response from: {}). Try again when those nodes are back",
             self.quorum_response_count(),
             owners.owners().len(),
             &self.record_key,
-            cx.cluster.names(silent).join(", "),
+            cx.cluster.names(unresponsive).join(", "),
         );
         self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
     }

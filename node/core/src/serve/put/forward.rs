@@ -64,7 +64,7 @@ pub(crate) struct ClientWrite {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FallbackPolicy {
     None,
-    InReach,
+    Reachable,
     ThisNode,
 }
 
@@ -88,7 +88,7 @@ impl Coordinators {
             owners: cx.cluster.serving_owners(&record_key),
             record_key,
             fallbacks: if sloppy {
-                FallbackPolicy::InReach
+                FallbackPolicy::Reachable
             } else {
                 FallbackPolicy::None
             },
@@ -279,10 +279,10 @@ impl ForwardOp {
         order.retain(|node| is_eligible(node));
         // Fallbacks come after every owner was tried, and only if some owner has not answered at
         // all.
-        let is_away = |node: &NodeId| !self.rejected_by.contains(node);
-        if self.coordinators.fallbacks == FallbackPolicy::InReach
+        let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
+        if self.coordinators.fallbacks == FallbackPolicy::Reachable
             && order.iter().all(|node| self.attempts_at(*node) > 0)
-            && replicas.iter().any(is_away)
+            && replicas.iter().any(is_unresponsive)
         {
             order.extend(
                 cx.cluster

@@ -410,17 +410,17 @@ impl ListingOp {
 
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let has_responded = |node| self.pages.has_responded(node);
-        let silent = self
+        let unresponsive = self
             .quorums
             .iter()
             .flat_map(|quorum| quorum.missing_voters(has_responded));
-        let silent: BTreeSet<NodeId> = silent.collect();
+        let unresponsive: BTreeSet<NodeId> = unresponsive.collect();
         let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
              from {})",
             self.bucket.info.name,
             self.request.r.unwrap_or(self.bucket.info.r),
-            cx.cluster.names(silent).join(", "),
+            cx.cluster.names(unresponsive).join(", "),
         );
         if self.saw_gap {
             message.extend([". ", CORRUPTION_ADVICE]);

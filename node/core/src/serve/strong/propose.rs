@@ -419,19 +419,19 @@ impl ProposeOp {
     fn timeout_error(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
         let granted = self.owners_with_vote(Vote::Granted);
-        let silent = self.quorum.missing_voters(|node| granted.contains(&node));
-        let silent = cx.cluster.names(silent).join(", ");
+        let unresponsive = self.quorum.missing_voters(|node| granted.contains(&node));
+        let unresponsive = cx.cluster.names(unresponsive).join(", ");
         if sent {
             let message = format!(
                 "a majority of the replicas of key {key} did not acknowledge the write in time \
-                 (no vote from {silent}). The write may have been applied"
+                 (no vote from {unresponsive}). The write may have been applied"
             );
             return ErrorBody::new(ErrorCode::UnknownOutcome, message)
                 .with_advice("Retry with the same operation id");
         }
         let message = format!(
             "a majority of the replicas of key {key} did not respond in time (no vote from \
-             {silent})"
+             {unresponsive})"
         );
         ErrorBody::new(ErrorCode::Unavailable, message).not_applied()
     }

@@ -437,8 +437,8 @@ impl StrongReadOp {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
-            let silent = self.quorum.missing_voters(|node| self.states.has_responded(node));
-            for node in silent.collect::<Nodes>() {
+            let unresponsive = self.quorum.missing_voters(|node| self.states.has_responded(node));
+            for node in unresponsive.collect::<Nodes>() {
                 self.fetch_from(cx, node, false);
             }
         }

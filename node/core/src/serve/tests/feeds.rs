@@ -140,7 +140,7 @@ fn a_page_is_current_with_a_majority_of_the_logs_and_fails_without() {
     fixture.advance_ms(2_000);
     let page = changes(&fixture, request);
     assert!(page.current);
-    assert_eq!(page.silent, ["n3"]);
+    assert_eq!(page.unresponsive, ["n3"]);
 
     let request = request_page(&mut fixture, &cursor, 0);
     for read in fixture.take_range_reads() {

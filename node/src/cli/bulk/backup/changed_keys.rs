@@ -54,8 +54,8 @@ pub(super) async fn since_backup(
             Err(error) => break error.code().to_string(),
         };
         // A silent node may have a write that the earlier backup has missed, and that is acknowledged by now.
-        if !page.silent.is_empty() {
-            break format!("no response from {}", page.silent.join(", "));
+        if !page.unresponsive.is_empty() {
+            break format!("no response from {}", page.unresponsive.join(", "));
         }
         stalled = if page.stalled { stalled + 1 } else { 0 };
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);

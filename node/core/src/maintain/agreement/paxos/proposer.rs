@@ -88,18 +88,18 @@ impl Proposer {
     /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
     /// answered.
     pub(crate) fn pending_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
-        let silent = |has_voted: &dyn Fn(&NodeId) -> bool| {
+        let pending = |has_voted: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
             voters.filter(|node| !has_voted(node)).collect()
         };
         match &self.phase {
             BallotPhase::Preparing(promises) => {
-                let silent = silent(&|node| promises.contains_key(node));
-                Some((self.ballot, None, silent))
+                let pending = pending(&|node| promises.contains_key(node));
+                Some((self.ballot, None, pending))
             }
             BallotPhase::Proposing(value, accepted) => {
-                let silent = silent(&|node| accepted.contains(node));
-                Some((self.ballot, Some(value.clone()), silent))
+                let pending = pending(&|node| accepted.contains(node));
+                Some((self.ballot, Some(value.clone()), pending))
             }
             BallotPhase::Idle => None,
         }

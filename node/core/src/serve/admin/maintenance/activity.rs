@@ -13,7 +13,7 @@ use crate::{
 
 pub(super) fn report_top(cx: &Cx<'_>, responses: &Gather<AskTop>) -> Response {
     let reports: Vec<_> = responses.responses().map(|(_, report)| report).collect();
-    let report = top::merge(&reports, silent(cx, responses));
+    let report = top::merge(&reports, unresponsive_nodes(cx, responses));
     Response::Maintenance(MaintenanceReply::Top(Box::new(report)))
 }
 
@@ -24,11 +24,11 @@ pub(super) fn report_slow(cx: &Cx<'_>, responses: &Gather<AskSlow>, limit: u32) 
         .collect();
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
         requests: slow_log::merge(&requests, limit),
-        silent: silent(cx, responses),
+        silent: unresponsive_nodes(cx, responses),
     }))
 }
 
-fn silent<C: Call>(cx: &Cx<'_>, responses: &Gather<C>) -> Vec<String> {
+fn unresponsive_nodes<C: Call>(cx: &Cx<'_>, responses: &Gather<C>) -> Vec<String> {
     let mut names = cx.cluster.names(responses.pending());
     names.sort_unstable();
     names

@@ -118,10 +118,10 @@ impl VerifyOp {
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
     fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let silent = self
+        let unresponsive = self
             .nodes
             .extract_if(.., |node| !self.pages.has_responded(*node));
-        self.down.extend(silent);
+        self.down.extend(unresponsive);
         let merged = MergedPages::of(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
             self.keys.end_before(successor(stop));
@@ -220,7 +220,7 @@ impl VerifyOp {
     fn report(&self, cx: &Cx<'_>) -> VerifyPage {
         let mut verified = VerifyPage {
             next: (!self.keys.end.is_empty()).then(|| self.keys.end.clone()),
-            silent: cx.cluster.names(self.down.iter().copied()),
+            unresponsive: cx.cluster.names(self.down.iter().copied()),
             ..VerifyPage::default()
         };
         for (node, page) in self.pages.responses() {

@@ -89,7 +89,7 @@ impl ReadOp {
             cx.latencies.record_timeout(node, now.since(request.sent_at));
         }
         if !self.fetch_from_another(cx) {
-            self.resend_to_silent(cx);
+            self.resend_to_unresponsive(cx);
         }
     }
 
@@ -129,13 +129,13 @@ impl ReadOp {
     }
 
     /// Repeats the request to every silent node, since messages may have been lost.
-    pub(super) fn resend_to_silent(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn resend_to_unresponsive(&mut self, cx: &mut Cx<'_>) {
         let requests = self.calls.pending_requests();
-        let silent: Vec<_> = requests
+        let unresponsive: Vec<_> = requests
             .map(|(node, request)| (node, request.call.wants_full_record()))
             .collect();
-        let rpc_timeout = silent.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
-        for (node, full) in silent {
+        let rpc_timeout = unresponsive.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
+        for (node, full) in unresponsive {
             if node != cx.cluster.me {
                 self.fetch_from(cx, node, full);
             }

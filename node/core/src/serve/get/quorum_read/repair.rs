@@ -307,7 +307,7 @@ impl ReadOp {
     /// Resends the repairs when no replica is left to ask. Messages may have been lost, and a
     /// replica that refused may have room by now.
     pub(super) fn resend_repairs(&mut self, cx: &mut Cx<'_>) {
-        self.resend_to_silent(cx);
+        self.resend_to_unresponsive(cx);
         let ReadPhase::Repairing { holders, .. } = &self.phase else {
             return;
         };

@@ -52,19 +52,19 @@ impl Replication {
     }
 
     /// Asks fallbacks in place of nodes that have been silent for too long.
-    pub(crate) fn replace_silent_nodes(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn replace_unresponsive_nodes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let mut silent = Vec::new();
+        let mut unresponsive = Vec::new();
         for (node, copy) in &mut self.pending {
             if copy.fallback_at.take_if(|at| *at <= now).is_some() {
-                silent.push(*node);
+                unresponsive.push(*node);
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
         if self.acks.satisfy(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
             return;
         }
-        for node in silent {
+        for node in unresponsive {
             match self.fallbacks.get(&node).copied() {
                 None => self.ensure_fallback(cx, node),
                 Some(owner) if self.acks.has_replica(owner) || self.acks.has_hint_for(owner) => {}
@@ -105,9 +105,9 @@ impl Replication {
             .collect();
         let lacking = self.pending.iter().find(|(node, copy)| {
             let is_overloaded = copy.limit.is_some_and(is_overload);
-            let is_silent = self.quorum.has_voter(**node) && !is_overloaded;
+            let is_unresponsive = self.quorum.has_voter(**node) && !is_overloaded;
             let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
-            is_silent && is_near && !awaited.contains(node) && !self.acks.has_hint_for(**node)
+            is_unresponsive && is_near && !awaited.contains(node) && !self.acks.has_hint_for(**node)
         });
         let Some((&owner, _)) = lacking else {
             return;

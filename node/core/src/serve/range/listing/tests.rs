@@ -292,10 +292,10 @@ fn values_come_from_one_owner_and_only_where_the_copies_agree() {
 fn a_listing_with_values_asks_another_owner_for_a_silent_one() {
     let mut fixture = with_keys(&["a"]);
     let request = list_values(&mut fixture, None);
-    let silent = fixture.take_range_reads()[0].to;
+    let unresponsive = fixture.take_range_reads()[0].to;
     fixture.advance_ms(300);
     let sent = fixture.take_range_reads();
-    let other = sent.iter().find(|read| read.to != silent).unwrap();
+    let other = sent.iter().find(|read| read.to != unresponsive).unwrap();
     let theirs = fixture.own_page(&other.request);
     fixture.send_page(other, theirs);
     assert!(page(&fixture, request).items[0].values.is_some());
