@@ -1,7 +1,7 @@
 //! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
 //! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
 
-use quorate_sim::{Options, clients::history::ReadContext, oracle::Excuses, test_cluster::TestCluster};
+use quorate_sim::{Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster};
 use quorate_store::memory::DiskImage;
 use quorate_wire::Condition;
 
@@ -144,10 +144,10 @@ fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
     cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.resume(c);
     assert_eq!(cluster.await_result(serial).ops(), [write]);
-    let excuses = Excuses::take().to_string();
+    let exemptions = ExemptionCounts::take().to_string();
     assert!(
-        excuses.contains("the coordinator cannot know yet"),
-        "{excuses}"
+        exemptions.contains("the coordinator cannot know yet"),
+        "{exemptions}"
     );
     set_cut(&mut cluster, false);
     start(&mut cluster, &[b]);

@@ -3,7 +3,7 @@
 use quorate_core::effect::event::Event;
 use quorate_sim::{
     Options,
-    oracle::Excuses,
+    oracle::ExemptionCounts,
     test_cluster::{
         TestCluster,
         admin::{NodeChange, commit},
@@ -23,7 +23,7 @@ fn with_rebuilt_node(mut options: Options) -> TestCluster {
     cluster.world.start(REBUILT_NODE);
     cluster.wait(10_000);
     assert!(cluster.has_reported(REBUILT_NODE, |event| matches!(event, Event::Rebuilt)));
-    drop(Excuses::take());
+    drop(ExemptionCounts::take());
     cluster
 }
 
@@ -36,7 +36,7 @@ fn a_rebuilt_node_stores_what_it_acknowledges_and_pulls_what_it_gains() {
     let digest = cluster.stage(1, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]);
     cluster.ring_request(1, commit(&digest)).expect("the change begins");
     cluster.wait_until_settled();
-    assert_eq!(Excuses::take(), Excuses::default());
+    assert_eq!(ExemptionCounts::take(), ExemptionCounts::default());
 }
 
 #[test]
@@ -50,5 +50,5 @@ fn a_rebuilt_node_completes_the_majority_of_a_strong_key() {
     cluster.wait(9_000);
     cluster.world.plan_strong();
     cluster.wait(5_000);
-    assert_eq!(Excuses::take(), Excuses::default());
+    assert_eq!(ExemptionCounts::take(), ExemptionCounts::default());
 }

@@ -10,7 +10,7 @@ use quorate_sim::{
         LWW_BUCKET, STRONG_BUCKET, SiteOptions,
         sites::{OVERLAP_BUCKET, PLACEMENT, STRONG_PLACEMENT},
     },
-    oracle::Excuses,
+    oracle::ExemptionCounts,
     test_cluster::{
         TestCluster,
         admin::{NodeChange, commit},
@@ -516,15 +516,15 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
     cluster.wait(15_000);
     let rejection = put(&mut cluster, us, STRONG_BUCKET, None).0;
     assert_eq!(rejection, Some(ErrorCode::Unavailable));
-    let excuse = "cannot learn of the ring";
-    assert!(Excuses::take().to_string().contains(excuse));
+    let exemption = "cannot learn of the ring";
+    assert!(ExemptionCounts::take().to_string().contains(exemption));
 
     cluster.world.cut_site(0, false, false);
     cluster.wait(3_000);
-    let _ = Excuses::take();
+    let _ = ExemptionCounts::take();
     assert_eq!(put(&mut cluster, us, STRONG_BUCKET, None).0, None);
     cluster.wait(10_000);
-    assert!(!Excuses::take().to_string().contains(excuse));
+    assert!(!ExemptionCounts::take().to_string().contains(exemption));
 }
 
 #[test]

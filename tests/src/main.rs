@@ -353,7 +353,7 @@ fn search_models(depth: usize) -> ExitCode {
 }
 
 fn print_summary(summary: &Summary, shrink: bool) -> ExitCode {
-    print_line(&summary.excuses.to_string());
+    print_line(&summary.exemptions.to_string());
     for (_, violation) in &summary.violations {
         print_line(&violation.to_string());
     }

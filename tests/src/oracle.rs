@@ -23,7 +23,7 @@ pub(crate) mod corruption;
 pub(crate) mod documents;
 mod maintenance_index;
 pub mod durability;
-mod excuses;
+mod exemptions;
 pub mod expiry;
 pub mod feed;
 pub(crate) mod upgrade_formats;
@@ -70,8 +70,8 @@ mod zones;
 
 use std::fmt;
 
-pub use self::excuses::Excuses;
-pub(crate) use self::excuses::{excuse, excuse_if};
+pub use self::exemptions::ExemptionCounts;
+pub(crate) use self::exemptions::{exempt, exempt_if};
 use crate::clients::history::OpIndex;
 
 /// A violation of one of the store's guarantees (*promises*), as found by an oracle.

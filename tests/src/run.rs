@@ -25,7 +25,7 @@ use crate::{
     clients::history::{OpIndex, index_of},
     options::Options,
     oracle::{
-        Violation, CheckResult, Excuses, resource_limits, convergence, durability, expiry, idempotence, last_write_wins,
+        Violation, CheckResult, ExemptionCounts, resource_limits, convergence, durability, expiry, idempotence, last_write_wins,
         listing, merkle, ring,
     },
     process::{PlannedCrash, Process},
@@ -57,7 +57,7 @@ pub struct Report {
     /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
     /// Counts of the wrong results that oracles tolerated because a fault may explain them.
-    pub excuses: Excuses,
+    pub exemptions: ExemptionCounts,
     /// Simulated seconds from the end of the faults until all replicas agreed.
     pub recovery_seconds: u64,
     /// The first violated guarantee; `None` if the run passed.
@@ -76,7 +76,7 @@ const LISTING_TIME_MAX: u64 = 60 * SECOND;
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
     // Reset this thread's counts of tolerated results, which a run that panicked may have left behind.
-    drop(Excuses::take());
+    drop(ExemptionCounts::take());
     let mut world = World::new(options, print);
     world.queue.push(SECOND / 10, Event::Operation);
     if world.options.ring_interval.is_some() {
@@ -576,7 +576,7 @@ impl World {
             acknowledged: self.workload.counts.acknowledged,
             retries: self.workload.counts.retries,
             faults,
-            excuses: Excuses::take(),
+            exemptions: ExemptionCounts::take(),
             recovery_seconds,
             violation: self.violation.clone(),
         }

@@ -789,7 +789,7 @@ impl World {
                     self.check_feed_rejection(node, &waiting, &response);
                     self.record_check(self.check_zones(node, &waiting, &response));
                 } else {
-                    self.excuse_outdated_node(&waiting, &response);
+                    self.exempt_outdated_node(&waiting, &response);
                 }
                 self.check_reply(node, &waiting.attempt, response);
             }

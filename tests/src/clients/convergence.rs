@@ -11,7 +11,7 @@ use crate::{
         history::{OpIndex, OpStatus, index_of},
         workload::CallOutcome,
     },
-    oracle::{Violation, CheckResult, durability::SITE_LOST, excuse_if},
+    oracle::{Violation, CheckResult, durability::SITE_LOST, exempt_if},
     world::{Event, World, rng::Rng},
 };
 
@@ -102,8 +102,8 @@ impl World {
             if let Some(node) = owners.iter().find(|node| !self.holds_write(**node, index))
                 && !owners
                     .iter()
-                    .any(|node| self.excuses_copy(GUARANTEE, *node, op.key, began))
-                && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
+                    .any(|node| self.exempts_copy(GUARANTEE, *node, op.key, began))
+                && !exempt_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
             {
                 let name = &self.processes[*node].name;
                 let detail = format!(

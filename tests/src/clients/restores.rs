@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::{
     clients::{ids_and_affinity::ClientHabits, expiring_keys::bucket_name, workload::CallOutcome},
     options::Options,
-    oracle::{Violation, excuse_if},
+    oracle::{Violation, exempt_if},
     world::{Event, World, rng::Rng},
 };
 
@@ -391,7 +391,7 @@ impl World {
             key.pending = None;
         }
         if let Err(problem) = checked
-            && !excuse_if(
+            && !exempt_if(
                 key.first_duplicate.is_some_and(|write| write < key.writes),
                 GUARANTEE,
                 "an earlier write was applied twice",

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::model::versions::{Dot, VersionVector};
 
-use super::{Violation, CheckResult, SiblingList, excuse_if, idempotence::OP_ID_FORGOTTEN};
+use super::{Violation, CheckResult, SiblingList, exempt_if, idempotence::OP_ID_FORGOTTEN};
 use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "causality (P2, W1, W4)";
@@ -53,7 +53,7 @@ pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
         for &other in &listing.ops {
             if other != index
                 && history.replaces(seen, other)
-                && !excuse_if(
+                && !exempt_if(
                     history.may_be_forgotten(other, listing.at),
                     GUARANTEE,
                     OP_ID_FORGOTTEN,

@@ -10,10 +10,10 @@ use crate::process::Process;
 
 pub(super) const GUARANTEE: &str = "pieces (P1)";
 
-/// Checks the pieces on the disk of a process. `is_excused` receives the key of each missing or stray piece.
+/// Checks the pieces on the disk of a process. `is_exempt` receives the key of each missing or stray piece.
 pub fn match_records(
     process: &Process,
-    is_excused: impl Fn(&Bytes) -> bool,
+    is_exempt: impl Fn(&Bytes) -> bool,
     at: u64,
 ) -> CheckResult {
     let records = process.disk.readable(Table::Objects);
@@ -22,7 +22,7 @@ pub fn match_records(
         .flat_map(|(key, record)| chunks::keys(key, record));
     let listed: BTreeSet<_> = listed.collect();
     let stored: BTreeSet<_> = process.disk.keys(Table::Chunks).into_iter().collect();
-    if listed.symmetric_difference(&stored).all(is_excused) {
+    if listed.symmetric_difference(&stored).all(is_exempt) {
         return Ok(());
     }
     let missing = listed.difference(&stored).count();

@@ -14,7 +14,7 @@
 use quorate_wire::{Condition, ErrorCode, WriteReply};
 
 use super::{
-    Violation, CheckResult, SiblingList, excuse_if, expiry,
+    Violation, CheckResult, SiblingList, exempt_if, expiry,
     phantom_values::created_value,
     read_consistency::{LOST_DURING_READ, ReadOracle},
 };
@@ -66,7 +66,7 @@ fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, l
         if once
             && lives
             && session.must_see(op.key, read_quorum, known)
-            && !excuse_if(session.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
+            && !exempt_if(session.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
         {
             let detail = format!(
                 "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
@@ -108,7 +108,7 @@ pub fn check_rejection(
                 .iter()
                 .any(|known| had_seen(known.op) && session.must_see(key, read_quorum, known));
             let raced_with_loss = session.lost_since(key, op.started);
-            lives && saw_all_writes(history, index) && !excuse_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
+            lives && saw_all_writes(history, index) && !exempt_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
         }
     };
     if wrong {

@@ -15,7 +15,7 @@ use quorate_core::{
 use quorate_wire::Request;
 
 use super::{
-    durability, excuse_if,
+    durability, exempt_if,
     lost_ranges::{LostRecord, ReplicaLocator, contains, overlap},
     merkle, swaps,
 };
@@ -253,14 +253,14 @@ impl World {
     }
 
     /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
-    pub(crate) fn excuses_copy(
+    pub(crate) fn exempts_copy(
         &self,
         guarantee: &'static str,
         node: usize,
         key: u32,
         since: u64,
     ) -> bool {
-        excuse_if(
+        exempt_if(
             self.is_corrupt(node, key, since),
             guarantee,
             "a copy was damaged",
@@ -269,17 +269,17 @@ impl World {
 
     /// Returns whether a fault may have destroyed a node's copy of a write before it was acknowledged. A hint
     /// counts only if it contained that write.
-    pub(super) fn excuses_acknowledged_copy(&self, node: usize, index: OpIndex) -> bool {
+    pub(super) fn exempts_acked_copy(&self, node: usize, index: OpIndex) -> bool {
         let op = self.history.op(index);
         let had_hint = self.corruptions[node].hints.iter().any(|(key, vector)| {
             *key == self.layout.record_keys[index_of(op.key)]
                 && op.dots.iter().any(|dot| vector.covers(*dot))
         });
-        excuse_if(
+        exempt_if(
             had_hint,
             durability::GUARANTEE,
             "a hint with the write was corrupted",
-        ) || self.excuses_copy(durability::GUARANTEE, node, op.key, op.started)
+        ) || self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
     }
 
     /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.
@@ -293,15 +293,15 @@ impl World {
     }
 
     /// Returns whether damage explains why a node's Merkle trees differ from its records.
-    pub(super) fn excuses_tree(&self, node: usize) -> bool {
+    pub(super) fn exempts_tree(&self, node: usize) -> bool {
         let corruption = &self.corruptions[node];
         let applies = corruption.has_stale_tree || corruption.affects_directory(self.now);
-        excuse_if(applies, merkle::GUARANTEE, "the disk was damaged")
+        exempt_if(applies, merkle::GUARANTEE, "the disk was damaged")
     }
 
     /// Returns whether damage explains a missing or stray entry that belongs to a record that `matches`.
     /// Repairing the record does not repair such entries.
-    pub(super) fn excuses_entry(
+    pub(super) fn exempts_entry(
         &self,
         guarantee: &'static str,
         node: usize,
@@ -309,12 +309,12 @@ impl World {
     ) -> bool {
         let corruption = &self.corruptions[node];
         let applies = corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
-        excuse_if(applies, guarantee, "the disk was damaged")
+        exempt_if(applies, guarantee, "the disk was damaged")
     }
 
     /// Returns whether a lost directory explains a wrong response of `node` about the bulk-loaded bucket.
     /// The request was sent in `epoch`.
-    pub(super) fn excuses_swap(&self, node: usize, request: &Request, epoch: u64) -> bool {
+    pub(super) fn exempts_bulk_load(&self, node: usize, request: &Request, epoch: u64) -> bool {
         let since = self.rings.adopted_at(epoch);
         let is_lost = |node: &usize| self.corruptions[*node].affects_directory(since);
         // A restored node follows its old configuration until it is told, and may be a whole quorum.
@@ -325,6 +325,6 @@ impl World {
                 .bucket()
                 .is_some_and(|bucket| bucket.r == 1);
         let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
-        excuse_if(applies, swaps::GUARANTEE, "a node has lost its data")
+        exempt_if(applies, swaps::GUARANTEE, "a node has lost its data")
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::model::versions::counter::WindowEnd;
 
-use super::{Violation, CheckResult, excuse_if, retries::RETRY_WINDOW};
+use super::{Violation, CheckResult, exempt_if, retries::RETRY_WINDOW};
 
 const GUARANTEE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
@@ -144,12 +144,12 @@ impl CounterRead<'_> {
             let least = i64::from(holds(known.visible_since) && !known.may_be_deleted && !may_be_over);
             let most = i64::from(known.unrejected_attempts > 0 && known.times_applied > 0 && !holds(known.deleted_since));
             let is_repeated = known.unrejected_attempts > 0 && known.times_applied > 1 && count <= known.times_applied.into();
-            let is_excused = || {
-                excuse_if(
+            let is_exempt = || {
+                exempt_if(
                     known.is_late,
                     GUARANTEE,
                     "an attempt arrived after tombstone_age",
-                ) || excuse_if(
+                ) || exempt_if(
                     self.may_forget_ids && known.is_acknowledged && known.began + RETRY_WINDOW < self.at,
                     GUARANTEE,
                     "a share forgot an acknowledged increment",
@@ -157,7 +157,7 @@ impl CounterRead<'_> {
             };
             if count < least
                 || is_over && count > 0
-                || most < count && !(is_repeated && is_excused())
+                || most < count && !(is_repeated && is_exempt())
             {
                 let detail = format!(
                     "increment {k} of {} counts {count} times: {known:?}",
@@ -173,7 +173,7 @@ impl CounterRead<'_> {
 /// Checks that a counter is full only for a node with too many shards of its own. `stored` is the most that
 /// one node has on the disks; its newest may not be there yet.
 pub(crate) fn check_counter_full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
-    if excuse_if(
+    if exempt_if(
         shards_max <= stored + 1,
         GUARANTEE,
         "a node has its maximum of shares",

@@ -17,7 +17,7 @@ mod tests;
 use std::{collections::BTreeSet, rc::Rc};
 
 use self::fields::{FieldChanges, Fields};
-use super::{Violation, excuse_if};
+use super::{Violation, exempt_if};
 
 pub(crate) const GUARANTEE: &str = "documents (P1 to P4, P6)";
 /// How far a node's idea of the time may be off, in nanoseconds.
@@ -163,10 +163,10 @@ impl DocumentHistory {
     }
 
     /// True if a write was applied again when the key may have forgotten it.
-    fn excuses_repeat(&self, write: usize) -> bool {
+    fn exempts_retry(&self, write: usize) -> bool {
         let DocumentWrite { applied, began, .. } = &self.writes[write];
         let is_late = applied.len() > 1 && *began < self.collected_at;
-        excuse_if(is_late, GUARANTEE, "a retry has outlasted the tombstone")
+        exempt_if(is_late, GUARANTEE, "a retry has outlasted the tombstone")
     }
 
     /// True if `replacer` may have replaced or removed the value of `write` at `path`.
@@ -185,7 +185,7 @@ impl DocumentHistory {
         }
         // A node that has a write which knew the taker recognises the taker's retry.
         self.writes[write].applied.first() <= applied.last()
-            && (!self.must_have_seen(write, replacer) || self.excuses_repeat(replacer))
+            && (!self.must_have_seen(write, replacer) || self.exempts_retry(replacer))
     }
 
     fn find_phantom(&self, fields: &Fields, reader: ReadInfo) -> Option<String> {
@@ -235,7 +235,7 @@ impl DocumentHistory {
         let is_shortened = chain
             .iter()
             .any(|(write, _)| self.may_expire_early(*write, at));
-        if excuse_if(
+        if exempt_if(
             is_shortened,
             GUARANTEE,
             "an older write may have set the expiry last",
@@ -251,7 +251,7 @@ impl DocumentHistory {
                     && self.may_replace(other, one, outer)
             })
         });
-        excuse_if(
+        exempt_if(
             are_crossed,
             GUARANTEE,
             "an object and a leaf, both applied twice, have replaced each other",
@@ -270,7 +270,7 @@ impl DocumentHistory {
                         .as_ref()
                         .is_none_or(|read| read.fields.has(path, write))
             })?;
-            (!self.excuses_repeat(write))
+            (!self.exempts_retry(write))
                 .then(|| format!("{path} = {write} is back after write {replacer}"))
         })
     }
@@ -284,7 +284,7 @@ impl DocumentHistory {
             };
             !write.applied.is_empty()
                 && write.change.objects.contains(path)
-                && (!view.visible_writes.iter().any(has_cleared) || self.excuses_repeat(number))
+                && (!view.visible_writes.iter().any(has_cleared) || self.exempts_retry(number))
         };
         let mut empty = view.fields.empty_objects.iter();
         let path = empty.find(|path| !(0..self.writes.len()).any(|write| stands(write, path)))?;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Violation, CheckResult, excuse_if};
+use super::{Violation, CheckResult, exempt_if};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const GUARANTEE: &str = "durability (P1, W2)";
@@ -86,7 +86,7 @@ pub fn check_final_state(history: &mut History, live: &[OpIndex], at: u64) -> Ch
         let index = OpIndex(number);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })
             && !history.was_visited(index)
-            && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
+            && !exempt_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
         {
             let detail = format!(
                 "{index:?} of key {} was acknowledged and is gone; its dots are {:?}",

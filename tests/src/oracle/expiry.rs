@@ -7,7 +7,7 @@
 
 use quorate_core::model::versions::{SEEN_OPS_MAX, VersionSet};
 
-use super::{Violation, CheckResult, SiblingList, excuse_if};
+use super::{Violation, CheckResult, SiblingList, exempt_if};
 use crate::clients::history::{History, Op, OpIndex, IdReuse};
 
 const GUARANTEE: &str = "expiry (P4)";
@@ -44,7 +44,7 @@ pub fn check_read(
         if op
             .expires
             .is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
-            && !excuse_if(op.reuse == IdReuse::Applied, GUARANTEE, "two values have one id")
+            && !exempt_if(op.reuse == IdReuse::Applied, GUARANTEE, "two values have one id")
         {
             return violation(index, "is shown after its time");
         }
@@ -56,7 +56,7 @@ pub fn check_read(
         let op = history.op(*index);
         if op.expires.is_some()
             && !may_be_expired(op, listing.at)
-            && !excuse_if(
+            && !exempt_if(
                 shown.len() >= SEEN_OPS_MAX,
                 GUARANTEE,
                 "a context cannot name all versions",

@@ -13,7 +13,7 @@ use quorate_core::{
 use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{Violation, CheckResult, excuse_if, read_consistency::LOST_DURING_READ};
+use super::{Violation, CheckResult, exempt_if, read_consistency::LOST_DURING_READ};
 use crate::{
     clients::feeds::{Consumer, FeedPoll},
     world::{World, key_layout::DOCUMENT_BUCKET},
@@ -87,7 +87,7 @@ impl World {
                 .required_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
                 .next();
             if let Some(op) =
-                missing.filter(|_| !excuse_if(self.read_oracle.raced_with_loss(&read), FRESHNESS_GUARANTEE, LOST_DURING_READ))
+                missing.filter(|_| !exempt_if(self.read_oracle.raced_with_loss(&read), FRESHNESS_GUARANTEE, LOST_DURING_READ))
             {
                 let detail = format!(
                     "a current consumer lacks {op:?} of key {}, and has {versions:?}",
@@ -115,12 +115,12 @@ impl World {
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_settings(&consumer.request.bucket).1 > starts.min(1)
             || consumer.missed_log_head && starts > 0
-            || excuse_if(
+            || exempt_if(
                 self.site_oracle.placement_changed,
                 RESYNC_GUARANTEE,
                 "a placement has changed",
             )
-            || excuse_if(
+            || exempt_if(
                 self.corruptions
                     .iter()
                     .any(|it| it.affects_directory(consumer.snapshot_at)),

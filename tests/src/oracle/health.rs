@@ -23,7 +23,7 @@ use crate::{
     },
     oracle::{
         availability::{NodeCount, GUARANTEE, is_unavailable, check_rejection, check_not_stalled, unreadable_key},
-        excuse, excuse_if,
+        exempt, exempt_if,
         read_consistency::PendingRead,
     },
     process::OpenRequest,
@@ -301,13 +301,13 @@ impl World {
     }
 
     /// Counts a refusal by a node that may not know the owners of keys.
-    pub(crate) fn excuse_outdated_node(&self, waiting: &OpenRequest, response: &Response) {
+    pub(crate) fn exempt_outdated_node(&self, waiting: &OpenRequest, response: &Response) {
         let attempt = &waiting.attempt;
         let is_checked = self.plain_key(&attempt.call).is_some()
             || crdt_key(&attempt.request).is_some()
             || matches!(attempt.call, Call::Feed(_));
         if is_checked && matches!(response, Response::Error(error) if is_unavailable(error)) {
-            excuse(
+            exempt(
                 GUARANTEE,
                 "the asked node is not registered, or lacks the newest ring",
             );
@@ -321,7 +321,7 @@ impl World {
             .deadline
             .saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
         if since == 0 || !self.reaches_all_copies(node, key, since) || self.has_many_siblings(key) {
-            return excuse(
+            return exempt(
                 GUARANTEE,
                 "a conditional or cross-site request lacks a healthy owner",
             );
@@ -330,7 +330,7 @@ impl World {
         let cause = cause.unwrap_or(FailureCause::Transient(
             "a conditional or cross-site request needs more rounds",
         ));
-        self.excuse_refusal(GUARANTEE, RequestRoute::of(node, key.into(), waiting), cause, error);
+        self.exempt_rejection(GUARANTEE, RequestRoute::of(node, key.into(), waiting), cause, error);
     }
 
     /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
@@ -351,7 +351,7 @@ impl World {
                 return;
             }
             let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
-            if excuse_if(
+            if exempt_if(
                 is_rejected,
                 GUARANTEE,
                 "one of several coordinators has rightly rejected the write",
@@ -403,24 +403,24 @@ impl World {
         };
         let Some((healthy, needed)) = enough(settled) else {
             if error.is_some() && enough(0).is_some() {
-                excuse(GUARANTEE, JUST_RECOVERED);
+                exempt(GUARANTEE, JUST_RECOVERED);
             }
             return;
         };
         let cause = self.failure_cause(node, &self.local_owners(node, key), waiting);
         match error {
             Some(error) if self.may_exceed_siblings(&waiting.attempt, error) => {
-                excuse("availability", "the key has too many siblings");
+                exempt("availability", "the key has too many siblings");
             }
             Some(_) if self.session_awaited_replica(node, key, waiting) => {
-                excuse(
+                exempt(
                     "availability",
                     "a session has waited for a replica that was away",
                 );
             }
             Some(error) => {
                 if let Some(cause) = cause {
-                    return self.excuse_refusal(GUARANTEE, route, cause, error);
+                    return self.exempt_rejection(GUARANTEE, route, cause, error);
                 }
                 let name = &self.processes[node].name;
                 let result = check_rejection(name, key, healthy, needed, error, self.now);
@@ -466,7 +466,7 @@ impl World {
             let name = &self.processes[node].name;
             let result = check_not_stalled(name, key, began, self.now);
             let reason = "a session has waited for a replica in another site";
-            if result.is_err() && !excuse_if(may_need_far_replica, "availability", reason) {
+            if result.is_err() && !exempt_if(may_need_far_replica, "availability", reason) {
                 self.record_check(result);
             }
         }
@@ -596,7 +596,7 @@ impl World {
             || owners.iter().any(is_corrupt)
             || !owners.iter().all(is_connected);
         if error.code != ErrorCode::Overloaded
-            && !excuse_if(
+            && !exempt_if(
                 has_cause,
                 GUARANTEE,
                 "a read fails while the last faults are repaired",

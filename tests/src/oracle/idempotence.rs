@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_wire::{ErrorCode, WriteReply};
 
-use super::{Violation, CheckResult, SiblingList, excuse_if};
+use super::{Violation, CheckResult, SiblingList, exempt_if};
 use crate::clients::history::{History, OpIndex, IdReuse, index_of};
 
 pub(crate) const GUARANTEE: &str = "idempotence (P6, W5)";
@@ -57,17 +57,17 @@ pub fn check_reused_id(history: &History, index: OpIndex, is_disturbed: bool, at
     let since = history.op_id_counts[index_of(op.key)] - op.ids_before;
     let was_seen =
         op.replaced.is_some() || history.was_seen(index) || op.may_vanish() || !op.timestamps.is_empty();
-    if excuse_if(
+    if exempt_if(
         was_seen,
         GUARANTEE,
         "an id is reused after its write may have been replaced",
-    ) || excuse_if(since > OP_ID_WINDOW, GUARANTEE, "an id is reused after many others")
-        || excuse_if(
+    ) || exempt_if(since > OP_ID_WINDOW, GUARANTEE, "an id is reused after many others")
+        || exempt_if(
             is_disturbed || op.w == 1,
             GUARANTEE,
             "an id is reused while a quorum may miss it",
         )
-        || excuse_if(
+        || exempt_if(
             !op.acked_first_try,
             GUARANTEE,
             "the id of a sloppy, forwarded or repeated write is reused",
@@ -117,7 +117,7 @@ pub fn check_final_state(
             if let Some(back) = ops
                 .iter()
                 .filter(|&&op| op != index && history.replaces(&seen, op))
-                .find(|&&op| !excuse_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN))
+                .find(|&&op| !exempt_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN))
             {
                 let detail = format!("key {key} still holds {back:?}, which {index:?} replaced");
                 return Err(Violation::new(GUARANTEE, at, detail));

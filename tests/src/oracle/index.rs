@@ -12,7 +12,7 @@ use quorate_core::{
 use quorate_wire::{Name, QueryReply};
 
 use super::{
-    Violation, CheckResult, excuse_if,
+    Violation, CheckResult, exempt_if,
     query_pages::SentQuery,
     read_consistency::{LOST_DURING_READ, PendingRead},
 };
@@ -219,7 +219,7 @@ impl World {
             && writes
                 .flat_map(|op| positions(*op))
                 .all(|position| query.is_after_cursor(&position))
-            && !excuse_if(self.read_oracle.raced_with_loss(read), QUERY_GUARANTEE, LOST_DURING_READ)
+            && !exempt_if(self.read_oracle.raced_with_loss(read), QUERY_GUARANTEE, LOST_DURING_READ)
     }
 
     /// Returns the missing values that a read must see, and that nothing may have replaced.

@@ -11,7 +11,7 @@ use quorate_core::model::versions::HlcTimestamp;
 use super::{
     Violation, CheckResult, SiblingList,
     durability::SITE_LOST,
-    excuse_if,
+    exempt_if,
     read_consistency::{VisibleWrite, LOST_DURING_READ, PendingRead, ReadOracle},
 };
 use crate::clients::history::{History, OpIndex, OpStatus, index_of};
@@ -79,7 +79,7 @@ impl LwwOracle {
         shown: &[OpIndex],
     ) -> CheckResult {
         let result = Self::check_current(history, session, read, listing, shown);
-        if result.is_err() && excuse_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ) {
+        if result.is_err() && exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ) {
             return Ok(());
         }
         result
@@ -139,7 +139,7 @@ pub fn check_final_state(history: &History, stored: impl Fn(u32) -> Option<HlcTi
         let stored = stored(op.key);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })
             && stored < op.timestamps.iter().min().copied()
-            && !excuse_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
+            && !exempt_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
         {
             let detail = format!(
                 "{:?} of key {} was acknowledged with stamps {:?}, and {stored:?} is left",

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_wire::Name;
 
 use super::{
-    Violation, CheckResult, excuse_if,
+    Violation, CheckResult, exempt_if,
     read_consistency::{LOST_DURING_READ, PendingRead, ReadOracle},
 };
 use crate::clients::history::{History, OpIndex, index_of};
@@ -47,7 +47,7 @@ pub fn check_omitted_key(history: &History, session: &ReadOracle, read: &Pending
         .chain(read.lww_frontier.iter().map(|(_, known)| known));
     let required =
         known.find(|known| !may_be_gone(known.op) && session.must_see(read.key, read.r, known));
-    match required.filter(|_| !excuse_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)) {
+    match required.filter(|_| !exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)) {
         Some(known) => {
             let key = read.key;
             let started = read.started;

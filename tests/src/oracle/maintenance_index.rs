@@ -46,7 +46,7 @@ impl World {
                     .map(|(kind, second)| DueWork { kind, unix_second: second });
                 let missing =
                     tasks.find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
-                (!self.excuses_entry(GUARANTEE, node, |corrupt| *corrupt == key))
+                (!self.exempts_entry(GUARANTEE, node, |corrupt| *corrupt == key))
                     .then_some((missing, key))
             })
     }

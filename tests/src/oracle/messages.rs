@@ -34,7 +34,7 @@ use crate::{
     },
     options::DirFaults,
     oracle::{
-        CheckResult, stale_records, excuse_if, handoff, observe::process::Observer, departed_nodes, rebuilds,
+        CheckResult, stale_records, exempt_if, handoff, observe::process::Observer, departed_nodes, rebuilds,
         replica_acks, paxos_votes::VoteOracle,
     },
     world::{World, rng::nanos},
@@ -348,7 +348,7 @@ impl World {
         let reason = "a copied directory may not know of the loss";
         match received
             .min_gc_epoch
-            .filter(|_| received.acks_allowed == 0 && !excuse_if(is_clone, stale_records::GUARANTEE, reason))
+            .filter(|_| received.acks_allowed == 0 && !exempt_if(is_clone, stale_records::GUARANTEE, reason))
         {
             Some(least) => Err(stale_records::merged_stale_record(name, least, self.now)),
             None => Ok(()),
@@ -427,7 +427,7 @@ impl World {
             }
         };
         if is_current
-            || self.excuses_copy(
+            || self.exempts_copy(
                 stale_records::GUARANTEE,
                 node,
                 number,
@@ -521,7 +521,7 @@ impl World {
                 .iter()
                 .all(|owner| self.is_corrupt(*owner, number, since))
         };
-        if excuse_if(
+        if exempt_if(
             lacks.iter().any(is_lost),
             handoff::GUARANTEE,
             "a copy was damaged",
@@ -586,7 +586,7 @@ impl World {
                 let reason =
                     "a replica has lost its directory, and the coordinator cannot know yet";
                 if missing == 0
-                    || excuse_if(missing <= lost_unnoticed.count(), replica_acks::GUARANTEE, reason)
+                    || exempt_if(missing <= lost_unnoticed.count(), replica_acks::GUARANTEE, reason)
                 {
                     continue;
                 }
@@ -638,9 +638,9 @@ impl World {
         };
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
-        let is_excused = || {
-            excuse_if(again, rebuilds::GUARANTEE, "the directory was lost again")
-                || excuse_if(
+        let is_exempt = || {
+            exempt_if(again, rebuilds::GUARANTEE, "the directory was lost again")
+                || exempt_if(
                     lost.ring_hash != before.ring.hash(),
                     rebuilds::GUARANTEE,
                     "the ring has changed since the loss",
@@ -667,7 +667,7 @@ impl World {
             };
             let mut others = others.filter(intact);
             if let Some(other) = others.find(|other| self.holds_write(**other, index))
-                && !is_excused()
+                && !is_exempt()
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;

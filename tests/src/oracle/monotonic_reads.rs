@@ -50,9 +50,9 @@ impl World {
                     lacking.push(node);
                 }
             }
-            let is_excused =
-                |node: &&usize| self.excuses_copy(GUARANTEE, **node, read.key, read.started);
-            if lacking.iter().filter(is_excused).take(needed).count() < needed {
+            let is_exempt =
+                |node: &&usize| self.exempts_copy(GUARANTEE, **node, read.key, read.started);
+            if lacking.iter().filter(is_exempt).take(needed).count() < needed {
                 let names: Vec<_> = lacking
                     .iter()
                     .map(|node| &self.processes[*node].name)

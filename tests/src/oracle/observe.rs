@@ -36,7 +36,7 @@ use crate::{
     },
     oracle::{
         Violation, CheckResult, SiblingList, availability, resource_limits, causality, conditional_writes, contexts,
-        durability, excuse_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, chunks,
+        durability, exempt_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, chunks,
         read_consistency::PendingRead, sizes,
     },
     process::{CLUSTER_ID, CONTEXT_SECRET},
@@ -181,7 +181,7 @@ impl World {
     /// Checks that the Merkle tree that a starting node loads matches its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
         let result = merkle::check_stored_tree(&self.processes[node], self.now);
-        if result.is_err() && !self.excuses_tree(node) {
+        if result.is_err() && !self.exempts_tree(node) {
             self.record_check(result);
         }
     }
@@ -192,19 +192,19 @@ impl World {
             .iter()
             .enumerate()
             .try_for_each(|(node, process)| {
-                let is_excused = |chunk: &Bytes| {
-                    self.excuses_entry(chunks::GUARANTEE, node, |key| {
+                let is_exempt = |chunk: &Bytes| {
+                    self.exempts_entry(chunks::GUARANTEE, node, |key| {
                         chunk.starts_with(&key.store_key())
                     })
                 };
-                chunks::match_records(process, is_excused, self.now)
+                chunks::match_records(process, is_exempt, self.now)
             })
     }
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
     /// unless the node's disk was damaged.
     fn check_tree_correction(&mut self, node: usize, leaves: u64) -> bool {
-        if !self.excuses_tree(node) {
+        if !self.exempts_tree(node) {
             let result = merkle::mismatch(&self.processes[node].name, leaves, self.now);
             self.record_check(result);
         }
@@ -347,8 +347,8 @@ impl World {
             (&Call::Swap(known, newest), _) => self
                 .check_swap(known, newest, &attempt.request, response)
                 .or_else(|violation| {
-                    let is_excused = self.excuses_swap(node, &attempt.request, newest);
-                    is_excused.then_some(()).ok_or(violation)
+                    let is_exempt = self.exempts_bulk_load(node, &attempt.request, newest);
+                    is_exempt.then_some(()).ok_or(violation)
                 })
                 .map(|()| None),
             (Call::FencingToken(number), _) => self
@@ -542,7 +542,7 @@ impl World {
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_in_hint(node, index))
-                && !node.is_some_and(|node| self.excuses_acknowledged_copy(node, index))
+                && !node.is_some_and(|node| self.exempts_acked_copy(node, index))
             {
                 missing.push(name.clone());
             }
@@ -560,10 +560,10 @@ impl World {
             let (kept, not): (Vec<usize>, Vec<usize>) =
                 not.into_iter().partition(|node| self.is_in_hint(*node, index));
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
-            let excused = not
+            let exempted = not
                 .iter()
-                .filter(|node| self.excuses_acknowledged_copy(**node, index));
-            if excused.take(lacking).count() == lacking {
+                .filter(|node| self.exempts_acked_copy(**node, index));
+            if exempted.take(lacking).count() == lacking {
                 missing.clear();
             }
         }
@@ -579,8 +579,8 @@ impl World {
                 && reply.durable_on.contains(&self.layout.names[node])
         });
         let reason = "the only replica that holds a write may lose it";
-        let is_excused = excuse_if(alone && may_lose, durability::GUARANTEE, reason);
-        let w = if is_excused { 0 } else { w };
+        let is_exempt = exempt_if(alone && may_lose, durability::GUARANTEE, reason);
+        let w = if is_exempt { 0 } else { w };
         let w = if self.is_whole_ring(w) { requested } else { w };
         let ack = durability::Ack {
             op: index,

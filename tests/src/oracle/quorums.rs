@@ -23,7 +23,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
 use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
 
-use super::{Violation, CheckResult, excuse_if};
+use super::{Violation, CheckResult, exempt_if};
 use crate::{
     clients::workload::{Attempt, Call},
     process::Input,
@@ -479,7 +479,7 @@ impl World {
                         quorum.token.get(),
                         quorum.arrived,
                     );
-                excuse_if(is_lost, GUARANTEE, "a write replaces a corrupt record")
+                exempt_if(is_lost, GUARANTEE, "a write replaces a corrupt record")
                     .then_some(())
                     .ok_or(problem)
             })

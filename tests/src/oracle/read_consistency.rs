@@ -10,7 +10,7 @@
 
 use quorate_core::model::versions::{SEEN_OPS_MAX, HlcTimestamp};
 
-use super::{Violation, CheckResult, SiblingList, excuse_if, idempotence::OP_ID_FORGOTTEN, last_write_wins::LwwOracle};
+use super::{Violation, CheckResult, SiblingList, exempt_if, idempotence::OP_ID_FORGOTTEN, last_write_wins::LwwOracle};
 use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "session (P3, P4)";
@@ -125,7 +125,7 @@ impl ReadOracle {
         }
         let reaches = self.n < r + self.copies_left(key, r, known.w, known.at);
         let is_required = self.n < r + known.w;
-        excuse_if(
+        exempt_if(
             is_required && !reaches,
             GUARANTEE,
             "a replica lost its copy of a write",
@@ -252,7 +252,7 @@ impl ReadOracle {
             return LwwOracle::check_read(history, self, read, listing, shown);
         }
         let reaches = |known: &VisibleWrite| {
-            self.must_see(read.key, read.r, known) && !excuse_if(self.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
+            self.must_see(read.key, read.r, known) && !exempt_if(self.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
         };
         let violation = |detail: String| Err(Violation::new(GUARANTEE, listing.at, detail));
         for &index in &listing.ops {
@@ -265,7 +265,7 @@ impl ReadOracle {
                     at,
                     sites,
                 })
-                && !excuse_if(
+                && !exempt_if(
                     history.may_be_forgotten(index, listing.at),
                     GUARANTEE,
                     OP_ID_FORGOTTEN,

@@ -4,7 +4,7 @@
 use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{OpIdParts, Limit, Request, Response};
 
-use super::{Violation, CheckResult, excuse_if, swaps};
+use super::{Violation, CheckResult, exempt_if, swaps};
 use crate::world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET, rng::nanos};
 
 const GUARANTEE: &str = "definite retry (P6)";
@@ -56,7 +56,7 @@ impl World {
         };
         let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
         let lacks_time = || {
-            excuse_if(
+            exempt_if(
                 self.may_most_clocks_be_wrong(),
                 GUARANTEE,
                 "most nodes have wrong clocks",
@@ -83,7 +83,7 @@ impl World {
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
-            excuse_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
+            exempt_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true
         };

@@ -8,7 +8,7 @@
 
 use quorate_core::model::versions::{Actor, VersionVector};
 
-use super::{Violation, CheckResult, excuse_if};
+use super::{Violation, CheckResult, exempt_if};
 
 const GUARANTEE: &str = "sessions (P3)";
 
@@ -46,7 +46,7 @@ pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
     let reason = "no replica has a session's write, which is taken for collected";
     if holds {
-        excuse_if(!response.seen.iter().all(is_known), GUARANTEE, reason);
+        exempt_if(!response.seen.iter().all(is_known), GUARANTEE, reason);
         return Ok(());
     }
     let detail = format!(

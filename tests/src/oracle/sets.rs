@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_wire::Version;
 
-use super::{Violation, CheckResult, excuse_if};
+use super::{Violation, CheckResult, exempt_if};
 
 pub(crate) const GUARANTEE: &str = "sets (P1, P2, P4)";
 
@@ -138,7 +138,7 @@ impl MemberHistory {
             return Ok(());
         };
         let is_late = write.times_applied > 1 && write.began < self.collected_at;
-        if excuse_if(is_late, GUARANTEE, "a retry has outlasted the tombstone") {
+        if exempt_if(is_late, GUARANTEE, "a retry has outlasted the tombstone") {
             return Ok(());
         }
         read.violation(&format!("{write:?} {wrong}"))

@@ -29,7 +29,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
-use super::{Violation, CheckResult, excuse_if};
+use super::{Violation, CheckResult, exempt_if};
 use crate::{
     clients::{
         history::{OpIndex, index_of},
@@ -254,7 +254,7 @@ impl World {
                     && reply.durable_on.contains(name)
             });
             if there.count() < owners.nodes.len().min(self.history.op(index).w.into())
-                && !excuse_if(
+                && !exempt_if(
                     self.may_follow_other_placement(index, reply),
                     LOCAL_QUORUMS,
                     "the placement changes",

@@ -19,7 +19,7 @@ use quorate_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Violation, CheckResult, excuses::excuse_if, rollbacks::RollbackOracle};
+use super::{Violation, CheckResult, exemptions::exempt_if, rollbacks::RollbackOracle};
 use crate::{
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{World, clock::unix_ms, key_layout::TOKEN_SEED},
@@ -233,7 +233,7 @@ impl World {
                 loaded.clone().count() == KEYS.len()
                     || oracle.may_be_empty(known)
                         && loaded.all(|item| {
-                            excuse_if(is_corrupt(item), GUARANTEE, "an absent key is corrupt")
+                            exempt_if(is_corrupt(item), GUARANTEE, "an absent key is corrupt")
                         })
             }
             (Request::Put(write), Response::Written(reply)) if write.bucket == BUCKET => {
@@ -247,7 +247,7 @@ impl World {
                     error.limit,
                     Some(Limit::ClocksCompared | Limit::ClockSkew | Limit::FutureDate)
                 );
-                oracle.has_written |= excuse_if(
+                oracle.has_written |= exempt_if(
                     lacks_time && are_wrong,
                     GUARANTEE,
                     "most nodes have wrong clocks",

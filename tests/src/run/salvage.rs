@@ -15,7 +15,7 @@ use quorate_core::{
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 
 use crate::{
-    oracle::{Violation, CheckResult, excuse},
+    oracle::{Violation, CheckResult, exempt},
     world::World,
 };
 
@@ -136,7 +136,7 @@ impl World {
         if let Some(Response::Maintenance(reply)) = outcome.response() {
             return Some(reply.clone());
         }
-        excuse(GUARANTEE, "the request has failed");
+        exempt(GUARANTEE, "the request has failed");
         None
     }
 }

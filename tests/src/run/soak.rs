@@ -18,7 +18,7 @@ use std::{
 };
 
 use crate::{
-    oracle::{Violation, Excuses},
+    oracle::{Violation, ExemptionCounts},
     run::{Report, replay::RunSpec},
 };
 
@@ -40,7 +40,7 @@ pub struct Summary {
     /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
     /// Counts of the wrong results that oracles tolerated because a fault may explain them.
-    pub excuses: Excuses,
+    pub exemptions: ExemptionCounts,
     /// The violated guarantees, each with the plan (seed and overrides) that repeats its run.
     pub violations: Vec<(RunSpec, Violation)>,
     /// The longest time that any run needed after its faults until all replicas agreed, in simulated seconds.
@@ -87,7 +87,7 @@ impl Summary {
         for (name, count) in &report.faults {
             *self.faults.entry(name).or_default() += count;
         }
-        self.excuses.add(&report.excuses);
+        self.exemptions.add(&report.exemptions);
         if let Some(violation) = &report.violation {
             self.violations.push((plan, violation.clone()));
         }
@@ -121,7 +121,7 @@ impl Summary {
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
         }
-        self.excuses.add(&other.excuses);
+        self.exemptions.add(&other.exemptions);
         self.violations.extend(other.violations);
         self.encoded_speed
             .add(other.encoded_speed.simulated, other.encoded_speed.cpu_time);

@@ -14,7 +14,7 @@ use crate::{
     oracle::{
         Violation, CheckResult,
         documents::{DocumentHistory, GUARANTEE, TimedQuorum, ReadInfo, CheckedRead, fields::Fields},
-        excuse_if,
+        exempt_if,
     },
     world::{World, key_layout::DOCUMENT_INDEX},
 };
@@ -125,7 +125,7 @@ impl DocumentClients {
             has_context = write.context.is_some();
         }
         let is_expected = if matches!(error.code, ErrorCode::Stale | ErrorCode::Conflict) {
-            excuse_if(
+            exempt_if(
                 has_context,
                 GUARANTEE,
                 "a coordinator lacks what a context has seen",

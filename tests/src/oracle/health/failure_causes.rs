@@ -10,7 +10,7 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 use super::{TIMEOUT_MIN, HealthLevel, DETECTION_TIME, SETTLE_TIME};
 use crate::{
     clients::history::index_of,
-    oracle::{Violation, availability::GUARANTEE, excuse, lost_ranges::ReplicaLocator},
+    oracle::{Violation, availability::GUARANTEE, exempt, lost_ranges::ReplicaLocator},
     process::OpenRequest,
     world::{
         World,
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Excuses a refusal, unless success is overdue.
-    pub(super) fn excuse_refusal(
+    pub(super) fn exempt_rejection(
         &mut self,
         guarantee: &'static str,
         route: RequestRoute,
@@ -193,7 +193,7 @@ impl World {
                 if [LINKS_BLOCKED, LINK_CONGESTED].contains(&reason) {
                     self.health.streaks.remove(&route);
                 }
-                return excuse(guarantee, reason);
+                return exempt(guarantee, reason);
             }
             FailureCause::Transient(reason) => reason,
         };
@@ -204,7 +204,7 @@ impl World {
         let streak = self.health.streaks.entry(route).or_insert(first);
         streak.count += 1;
         if streak.count < REJECTIONS_MAX || self.now < streak.since + SETTLE_TIME {
-            return excuse(guarantee, reason);
+            return exempt(guarantee, reason);
         }
         let detail =
             format!("{route:?} has only {streak:?}, although enough nodes are healthy: {error}");
@@ -258,7 +258,7 @@ impl World {
             .and_then(|since| healthy_quorum(since, needed))
         else {
             if healthy_quorum(began, owners.len() / 2 + 1).is_some() {
-                excuse(
+                exempt(
                     GUARANTEE,
                     "an owner of a set, counter or document was recently away",
                 );
@@ -268,7 +268,7 @@ impl World {
         // Such a delete is judged by the counter, not refused for want of nodes.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
         if is_counter && is_delete && error.cause == Some(Cause::CounterCompacted) {
-            return excuse(
+            return exempt(
                 GUARANTEE,
                 "a fold has outdated the context of a repeated delete",
             );
@@ -287,10 +287,10 @@ impl World {
             && owners.iter().any(|owner| !healthy.contains(owner));
         if is_coordinator_unresponsive {
             let reason = "a write does not fit its key, and its first coordinator is silent";
-            return self.excuse_refusal(GUARANTEE, route, FailureCause::Transient(reason), error);
+            return self.exempt_rejection(GUARANTEE, route, FailureCause::Transient(reason), error);
         }
         if let Some(cause) = self.failure_cause(node, &owners, waiting) {
-            return self.excuse_refusal(GUARANTEE, route, cause, error);
+            return self.exempt_rejection(GUARANTEE, route, cause, error);
         }
         let name = &self.processes[node].name;
         let request = &waiting.attempt.request;

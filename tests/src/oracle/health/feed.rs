@@ -5,7 +5,7 @@ use quorate_wire::{ErrorCode, Response};
 use super::{TIMEOUT_MIN, HealthLevel, SETTLE_TIME};
 use crate::{
     clients::workload::Call,
-    oracle::{Violation, corruption::CorruptionLog, excuse_if, feed::PROGRESS_GUARANTEE},
+    oracle::{Violation, corruption::CorruptionLog, exempt_if, feed::PROGRESS_GUARANTEE},
     process::OpenRequest,
     world::World,
 };
@@ -48,12 +48,12 @@ impl World {
             && present.iter().all(is_healthy)
             && ring.members().len() >= 3
             && ring.member(self.processes[node].id).is_some()
-            && !excuse_if(
+            && !exempt_if(
                 !has_long_timeout,
                 PROGRESS_GUARANTEE,
                 "the request was cancelled, or its timeout is short",
             )
-            && !excuse_if(
+            && !exempt_if(
                 !is_fault_free,
                 PROGRESS_GUARANTEE,
                 "a fault, a limit or a ring change has affected a log",

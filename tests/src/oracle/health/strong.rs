@@ -13,7 +13,7 @@ use crate::{
     options::STRONG_BUCKET,
     oracle::{
         availability::is_unavailable,
-        excuse_if,
+        exempt_if,
         strong_availability::{GUARANTEE, has_majorities, rejected_despite_majority},
     },
     process::OpenRequest,
@@ -63,9 +63,9 @@ impl World {
             return;
         }
         if !self.must_serve_strong(node, key, began) {
-            excuse_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
+            exempt_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
         } else if let Some(cause) = self.strong_failure_cause(node, key, waiting) {
-            self.excuse_refusal(GUARANTEE, route, cause, error);
+            self.exempt_rejection(GUARANTEE, route, cause, error);
         } else {
             let name = &self.processes[node].name;
             self.record_check(Err(rejected_despite_majority(

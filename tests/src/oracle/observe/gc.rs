@@ -10,7 +10,7 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, excuse_if, gc, gc::Collected},
+    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::Collected},
     world::{Event, World, rng::nanos},
 };
 
@@ -147,7 +147,7 @@ impl World {
             let outside = ring.member(self.processes[node].id).is_none();
             let is_old = outside || self.stale_dirs.contains(&node);
             let reason = "the value is outside the ring, or in an old directory";
-            if result.is_err() && !excuse_if(is_old, gc::GUARANTEE, reason) {
+            if result.is_err() && !exempt_if(is_old, gc::GUARANTEE, reason) {
                 return result;
             }
         }

@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Violation, excuse_if, hints},
+    oracle::{Violation, exempt_if, hints},
     world::World,
 };
 
@@ -109,7 +109,7 @@ impl World {
         let overloaded = self.fallbacks.overloaded.get(&requested);
         if first
             && overloaded.is_some_and(|sent| !is_unresponsive(sent))
-            && !excuse_if(
+            && !exempt_if(
                 moves,
                 hints::GUARANTEE,
                 "the ring changes while a replica is overloaded",
@@ -148,7 +148,7 @@ impl World {
                     && self.record(other, key).is_some_and(|record| {
                         record.version_set.version_vector().dominates(vector)
                     }))
-                    || self.excuses_copy(
+                    || self.exempts_copy(
                         hints::GUARANTEE,
                         other,
                         key,
@@ -173,7 +173,7 @@ impl World {
                 || self.rings.min_size_since(0) < self.options.replicas;
             if !covered && has_moved {
                 let reason = "the ring changes, and another node than the owner has the contents";
-                covered = excuse_if(
+                covered = exempt_if(
                     (0..self.processes.len()).any(|other| {
                         ever_owners.contains(&self.layout.names[other]) && covers(other)
                     }),

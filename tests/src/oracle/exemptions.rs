@@ -8,29 +8,29 @@
 use std::{cell::RefCell, collections::BTreeMap, fmt};
 
 thread_local! {
-    static COUNTS: RefCell<Excuses> = RefCell::default();
+    static COUNTS: RefCell<ExemptionCounts> = RefCell::default();
 }
 
 /// How often oracles tolerated a wrong result because a fault may explain it, by guarantee and reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Excuses(BTreeMap<(&'static str, &'static str), u64>);
+pub struct ExemptionCounts(BTreeMap<(&'static str, &'static str), u64>);
 
 /// Counts a wrong result that the oracle for the guarantee `guarantee` tolerates, because `reason` may explain
 /// it.
-pub(crate) fn excuse(guarantee: &'static str, reason: &'static str) {
+pub(crate) fn exempt(guarantee: &'static str, reason: &'static str) {
     COUNTS.with_borrow_mut(|counted| *counted.0.entry((guarantee, reason)).or_default() += 1);
 }
 
 /// Returns `applies`, and if it is true, counts a wrong result that an oracle tolerates for `reason`. Call
 /// this last in a condition, so that it counts only cases that would otherwise fail the run.
-pub(crate) fn excuse_if(applies: bool, guarantee: &'static str, reason: &'static str) -> bool {
+pub(crate) fn exempt_if(applies: bool, guarantee: &'static str, reason: &'static str) -> bool {
     if applies {
-        excuse(guarantee, reason);
+        exempt(guarantee, reason);
     }
     applies
 }
 
-impl Excuses {
+impl ExemptionCounts {
     /// Returns this thread's counts of tolerated wrong results, and resets them.
     #[must_use]
     pub fn take() -> Self {
@@ -39,14 +39,14 @@ impl Excuses {
 
     /// Adds the counts of other runs.
     pub(crate) fn add(&mut self, other: &Self) {
-        for (excuse, count) in &other.0 {
-            *self.0.entry(*excuse).or_default() += count;
+        for (exemption, count) in &other.0 {
+            *self.0.entry(*exemption).or_default() += count;
         }
     }
 }
 
 /// Prints the total number of tolerated wrong results, and one line for each reason.
-impl fmt::Display for Excuses {
+impl fmt::Display for ExemptionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "oracles excused {} cases", self.0.values().sum::<u64>())?;
         for ((guarantee, reason), count) in &self.0 {
@@ -62,11 +62,11 @@ mod tests {
 
     #[test]
     fn only_excuses_that_apply_are_counted_and_each_run_begins_at_zero() {
-        assert!(!excuse_if(false, "bounds", "never"));
-        assert!(excuse_if(true, "session", "lost"));
-        let mut sum = Excuses::take();
-        excuse("session", "lost");
-        sum.add(&Excuses::take());
+        assert!(!exempt_if(false, "bounds", "never"));
+        assert!(exempt_if(true, "session", "lost"));
+        let mut sum = ExemptionCounts::take();
+        exempt("session", "lost");
+        sum.add(&ExemptionCounts::take());
         let lines = "oracles excused 2 cases\n        2  session: lost";
         assert_eq!(sum.to_string(), lines);
     }
