@@ -124,9 +124,9 @@ struct RetryState<'a> {
     /// The number of errors so far that allow only a few retries on other nodes ([`RetryPolicy::FewNodes`]).
     node_errors: u32,
     /// The last error that a node returned.
-    answer: Option<ErrorBody>,
+    last_node_error: Option<ErrorBody>,
     /// The last failure in which no node answered, such as a lost connection.
-    trouble: Option<ErrorBody>,
+    last_transport_error: Option<ErrorBody>,
 }
 
 /// Runs an operation until it succeeds, fails for good, or runs out of time.
@@ -156,8 +156,8 @@ pub(crate) async fn run(
         maybe_applied: false,
         attempts: 0,
         node_errors: 0,
-        answer: None,
-        trouble: None,
+        last_node_error: None,
+        last_transport_error: None,
     };
     let result = call.run().await;
     Span::current().record("tries", call.attempts);
@@ -187,7 +187,7 @@ impl RetryState<'_> {
                     // final only if no other node has accepted it.
                     let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
                     if let Some(reason) = denial.take().filter(|_| !is_accepted) {
-                        self.answer = Some(ErrorBody::new(ErrorCode::Denied, reason));
+                        self.last_node_error = Some(ErrorBody::new(ErrorCode::Denied, reason));
                         return Err(self.final_error());
                     }
                     self.tried.clear();
@@ -202,7 +202,7 @@ impl RetryState<'_> {
             }
             match outcome {
                 AttemptResult::Response(Response::Error(body)) if self.avoid_if_draining(&body) => {
-                    self.answer = Some(body);
+                    self.last_node_error = Some(body);
                 }
                 AttemptResult::Response(Response::Error(body)) => {
                     let Some(delay) = self.on_rejection(body) else {
@@ -217,19 +217,19 @@ impl RetryState<'_> {
                     return Ok(response);
                 }
                 AttemptResult::NotSent(reason) => {
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                 }
                 AttemptResult::Denied(reason) => {
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
+                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
                     denial = Some(reason);
                 }
                 AttemptResult::QueueFull(limit, reason) => {
-                    self.trouble = Some(ErrorBody::overloaded(limit, reason));
+                    self.last_transport_error = Some(ErrorBody::overloaded(limit, reason));
                 }
                 AttemptResult::Slow => {}
                 AttemptResult::NoResponse(reason) => {
                     self.maybe_applied |= self.idempotency != Idempotency::Read;
-                    self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                     // The first failover needs no budget, so that the loss of one node fails nothing.
                     let is_free = self.attempts == 1 && Instant::now() < self.deadline;
                     // A second attempt of an operation with `Idempotency::AtMostOnce` could apply it twice.
@@ -281,7 +281,7 @@ impl RetryState<'_> {
         let is_forgotten = is_unknown && body.limit.is_some();
         self.maybe_applied = is_unknown || self.maybe_applied && !body.definite;
         self.node_errors += u32::from(policy == RetryPolicy::FewNodes);
-        self.answer = Some(body);
+        self.last_node_error = Some(body);
         let is_final = policy == RetryPolicy::Never
             || is_forgotten
             || self.node_errors >= NODE_ERRORS_MAX
@@ -308,7 +308,7 @@ impl RetryState<'_> {
             .next_delay();
         let until = Instant::now() + delay + pause;
         let is_rejected_write =
-            self.idempotency != Idempotency::Read && self.answer.is_some() && !self.maybe_applied;
+            self.idempotency != Idempotency::Read && self.last_node_error.is_some() && !self.maybe_applied;
         let reserve = if is_rejected_write {
             self.no_retry_window
         } else {
@@ -325,7 +325,7 @@ impl RetryState<'_> {
     /// `UnknownOutcome`.
     fn final_error(&mut self) -> ErrorBody {
         // Prefer an error that a node returned to a connection failure: it tells the caller more.
-        let last = self.answer.take().or_else(|| self.trouble.take());
+        let last = self.last_node_error.take().or_else(|| self.last_transport_error.take());
         let last = last.unwrap_or_else(|| {
             ErrorBody::new(
                 ErrorCode::Unavailable,

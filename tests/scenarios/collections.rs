@@ -238,7 +238,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
                 .iter()
                 .filter_map(|process| process.machine.as_ref());
             let mut pairs = nodes.flat_map(|node| node.view().pair_reports());
-            has_reported |= pairs.any(|pair| pair.trouble.contains("a large collection differs"));
+            has_reported |= pairs.any(|pair| pair.last_error.contains("a large collection differs"));
         });
     }
     assert!(has_reported && (0..5).any(|node| cluster.has_reached(node, Mark::WideLeafSkipped)));

@@ -329,12 +329,12 @@ impl World {
     pub(crate) fn check_final_mirrors(&mut self) -> CheckResult {
         for number in 0..self.consumers.all.len() {
             let limit = self.now + 200 * SECOND;
-            let mut trouble = String::new();
+            let mut last_error = String::new();
             while self.violation.is_none() {
                 if limit < self.now {
                     return Err(feed::mirror_differs(
                         &self.consumers.all[number],
-                        &trouble,
+                        &last_error,
                         self.now,
                     ));
                 }
@@ -352,8 +352,8 @@ impl World {
                     .then(|| self.mirror_difference(consumer))
                 {
                     Some(None) => break,
-                    Some(Some(difference)) => trouble = difference,
-                    None if trouble.is_empty() => "no page is current".clone_into(&mut trouble),
+                    Some(Some(difference)) => last_error = difference,
+                    None if last_error.is_empty() => "no page is current".clone_into(&mut last_error),
                     None => {}
                 }
             }

@@ -57,13 +57,13 @@ struct Link {
     /// The time until which held-back messages still arrive after the link was restored. Without
     /// reordering, later messages wait for them.
     held_until: u64,
-    /// Until when each kind of [`Trouble`] has affected a message.
-    troubled_until: [Option<u64>; 3],
+    /// Until when each kind of [`LinkFault`] has affected a message.
+    faulty_until: [Option<u64>; 3],
 }
 
 /// What can happen to a message on a link that is not cut.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum LinkFault {
     /// It was lost at random.
     Loss,
     /// It got an extra delay.
@@ -73,8 +73,8 @@ pub(crate) enum Trouble {
 }
 
 impl Link {
-    fn record(&mut self, trouble: Trouble, until: u64) {
-        let known = &mut self.troubled_until[trouble as usize];
+    fn record(&mut self, fault: LinkFault, until: u64) {
+        let known = &mut self.faulty_until[fault as usize];
         *known = Some(until).max(*known);
     }
 }
@@ -146,7 +146,7 @@ impl Network {
         }
         if self.rng.chance(self.options.loss) {
             self.counts.lost += 1;
-            link.record(Trouble::Loss, now);
+            link.record(LinkFault::Loss, now);
             return ArrivalTimes::default();
         }
         let takes = self.options.time_per_message + self.transmit_time(bytes);
@@ -175,10 +175,10 @@ impl Network {
         let delay = delay * link.latency_factor * link.slowdown + tail + link.site_delay;
         let at = link.free_at.max(link.stalled_until) + delay;
         if now + CONGESTION_THRESHOLD < link.free_at {
-            link.record(Trouble::Congestion, at);
+            link.record(LinkFault::Congestion, at);
         }
         if tail != 0 {
-            link.record(Trouble::Delay, at);
+            link.record(LinkFault::Delay, at);
         }
         if self.options.reorder {
             counts.reordered += u64::from(at < link.last_arrival);
@@ -223,18 +223,18 @@ impl Network {
     }
 
     /// Returns whether a link between two of `nodes` has had this trouble at any time from `since` on.
-    pub(crate) fn had_fault(&self, trouble: Trouble, nodes: &[usize], since: u64) -> bool {
+    pub(crate) fn had_fault(&self, fault: LinkFault, nodes: &[usize], since: u64) -> bool {
         let mut links = nodes.iter().flat_map(|from| {
             nodes
                 .iter()
                 .map(move |to| &self.links[from * self.nodes + to])
         });
-        links.any(|link| link.troubled_until[trouble as usize] >= Some(since))
+        links.any(|link| link.faulty_until[fault as usize] >= Some(since))
     }
 
     /// Records that a message was delayed on purpose until the given time.
     pub(super) fn record_delay(&mut self, from: usize, to: usize, until: u64) {
-        self.links[from * self.nodes + to].record(Trouble::Delay, until);
+        self.links[from * self.nodes + to].record(LinkFault::Delay, until);
     }
 
     /// Returns whether some links are slower than usual.

@@ -91,7 +91,7 @@ struct PairState {
     behind_keys: u64,
     moved_keys: u64,
     moved_bytes: u64,
-    trouble: &'static str,
+    last_error: &'static str,
     /// The wide leaves that were walked a moment ago, and until when they are left alone. They all have the
     /// same backoff, so that one session compares them all again.
     backed_off_leaves: Option<(BTreeSet<u32>, Instant)>,
@@ -180,7 +180,7 @@ impl AntiEntropy {
                 behind_keys: 0,
                 moved_keys: 0,
                 moved_bytes: 0,
-                trouble: "",
+                last_error: "",
                 backed_off_leaves: None,
             });
             self.pairs.insert(key, pair);
@@ -319,7 +319,7 @@ impl AntiEntropy {
         pair.moved_bytes += stats.moved_bytes;
         pair.behind_keys = stats.behind_keys;
         if let SessionStatus::Failed(reason) = outcome {
-            pair.trouble = reason;
+            pair.last_error = reason;
             // An overloaded peer still accepts some records in each session. Backing off further would only
             // prolong the repair.
             if stats.moved_keys > 0 {
@@ -328,7 +328,7 @@ impl AntiEntropy {
             let wait = pair.backoff.double_pause();
             pair.next_session_at = now + wait.min(interval) + jitter / 4;
         } else {
-            pair.trouble = "";
+            pair.last_error = "";
             pair.backoff.reset();
             pair.behind_keys = 0;
             pair.in_sync_at = Some(session.started_at);

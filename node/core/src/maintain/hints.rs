@@ -142,7 +142,7 @@ impl HintedHandoff {
         destination.window.record_page(&end.outcomes);
         if end.outcomes.contains(&HandoffOutcome::Delivered) {
             destination.backoff.reset();
-            destination.trouble.clear();
+            destination.last_error.clear();
         } else if !end.outcomes.contains(&HandoffOutcome::Discarded) {
             destination.idle_until = now + TICK;
         }
@@ -263,9 +263,9 @@ impl HintedHandoff {
         let destination = self.destinations.get(&totals.owner);
         let oldest = totals.oldest_ms.filter(|since| *since != 0);
         let down = cluster.config.member(totals.owner).is_some() && !cluster.reaches(totals.owner);
-        let trouble = match destination {
+        let last_error = match destination {
             _ if down => format!("{} is down", cluster.name(totals.owner)),
-            Some(destination) => destination.trouble.clone(),
+            Some(destination) => destination.last_error.clone(),
             None => String::new(),
         };
         HintTotals {
@@ -273,7 +273,7 @@ impl HintedHandoff {
             bytes: totals.bytes as u64,
             oldest_ms: oldest.map_or(0, |since| cluster.now.wall_ms.saturating_sub(since)),
             per_minute: destination.map_or(0, |destination| destination.per_minute),
-            trouble,
+            last_error,
         }
     }
 }
@@ -288,7 +288,7 @@ struct Destination {
     idle_until: Instant,
     backoff: ResendTimer,
     /// Why hints are not delivered; empty if they are.
-    trouble: String,
+    last_error: String,
     /// Hints delivered since `rate_since`.
     delivered: u64,
     rate_since: Instant,
@@ -302,7 +302,7 @@ impl Destination {
             window: CongestionWindow::new(),
             idle_until: now,
             backoff: ResendTimer::new(BACK_OFF_MIN).with_max_pause(BACK_OFF_MAX),
-            trouble: String::new(),
+            last_error: String::new(),
             delivered: 0,
             rate_since: now,
             per_minute: 0,
@@ -348,7 +348,7 @@ impl Destination {
                 return chosen;
             }
             match recipients(cx.cluster, record_key, Some(owner)) {
-                None => "this node does not know the bucket yet".clone_into(&mut self.trouble),
+                None => "this node does not know the bucket yet".clone_into(&mut self.last_error),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
@@ -360,14 +360,14 @@ impl Destination {
             last = Some(record_key.clone());
         }
         if let Some(down) = blocked {
-            self.trouble = format!("{} is down", cx.cluster.name(down));
+            self.last_error = format!("{} is down", cx.cluster.name(down));
         }
         chosen
     }
 
     /// Delays the next page, and keeps what has gone wrong with `node` for the operator.
     fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, problem: &str) {
-        self.trouble = format!("{} {problem}", cx.cluster.name(node));
+        self.last_error = format!("{} {problem}", cx.cluster.name(node));
         let now = cx.now.mono;
         if self.backoff.is_due(now) {
             let pause = self.backoff.pause();

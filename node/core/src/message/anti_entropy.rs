@@ -140,7 +140,8 @@ pub struct PeerSyncReport {
     /// Bytes sent and received for the transferred records.
     pub moved_bytes: u64,
     /// Why the last comparison failed; empty if it succeeded.
-    pub trouble: String,
+    #[serde(rename = "trouble")]
+    pub last_error: String,
 }
 
 /// A request for a node's Merkle roots.

@@ -21,7 +21,8 @@ pub struct HintTotals {
     /// Hints delivered per minute at present.
     pub per_minute: u64,
     /// Why the node cannot deliver these hints; empty if it can.
-    pub trouble: String,
+    #[serde(rename = "trouble")]
+    pub last_error: String,
 }
 
 /// A request for the hints of one key.

@@ -65,8 +65,8 @@ async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option
             done = now;
             advanced_at = Instant::now();
         }
-        let trouble = tally.trouble().filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
-        let text = progress_text(done, unit, began.elapsed(), trouble.as_deref());
+        let last_error = tally.last_error().filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
+        let text = progress_text(done, unit, began.elapsed(), last_error.as_deref());
         if !bar.is_hidden() {
             if let Some((position, length)) = completion() {
                 bar.set_length(length);
@@ -86,10 +86,10 @@ async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option
 }
 
 /// Formats the count and the rate, and why the work stalls if it does.
-fn progress_text(done: u64, unit: &str, took: Duration, trouble: Option<&str>) -> String {
+fn progress_text(done: u64, unit: &str, took: Duration, last_error: Option<&str>) -> String {
     let rate = u128::from(done) * 1_000 / took.as_millis().max(1);
-    let trouble = trouble.map_or_else(String::new, |why| format!("  still trying: {why}"));
-    format!("{done} {unit}  {rate}/s{trouble}")
+    let last_error = last_error.map_or_else(String::new, |why| format!("  still trying: {why}"));
+    format!("{done} {unit}  {rate}/s{last_error}")
 }
 
 /// Returns once attempts have failed for a minute without progress, and a node reports a full disk.
@@ -104,7 +104,7 @@ pub(crate) async fn stuck_on_full_disks(
     loop {
         sleep(Duration::from_secs(1)).await;
         // If no request has failed, the command is only waiting for its input.
-        let Some(trouble) = tally.trouble().filter(|_| tally.done_count() == done) else {
+        let Some(last_error) = tally.last_error().filter(|_| tally.done_count() == done) else {
             done = tally.done_count();
             advanced_at = Instant::now();
             continue;
@@ -112,7 +112,7 @@ pub(crate) async fn stuck_on_full_disks(
         if advanced_at.elapsed() >= FULL_DISK_TIMEOUT
             && let Ok(status) = client.admin().status().await
             && tally.done_count() == done
-            && let Some(failure) = full_disk_failure(&status, &trouble, resume)
+            && let Some(failure) = full_disk_failure(&status, &last_error, resume)
         {
             return failure;
         }
@@ -120,11 +120,11 @@ pub(crate) async fn stuck_on_full_disks(
 }
 
 /// Returns an error that names the nodes with full disks, if there are any.
-fn full_disk_failure(status: &ClusterStatus, trouble: &str, resume: &str) -> Option<Failure> {
+fn full_disk_failure(status: &ClusterStatus, last_error: &str, resume: &str) -> Option<Failure> {
     let full = status.nodes.iter().filter(|node| node.disk_low.is_some());
     let full: Vec<&str> = full.map(|node| node.name.as_str()).collect();
     let message = format!(
-        "no progress for a minute: the disk is full on {} (last error: {trouble})",
+        "no progress for a minute: the disk is full on {} (last error: {last_error})",
         full.join(", ")
     );
     // The code is `unknown_outcome`, because the writes in progress may have been applied.

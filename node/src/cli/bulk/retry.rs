@@ -63,7 +63,7 @@ impl<'a> Backoff<'a> {
             return Err(failure);
         }
         self.tally
-            .set_trouble(Some(without_advice(&failure).to_owned()));
+            .set_last_error(Some(without_advice(&failure).to_owned()));
         sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         Ok(())

@@ -22,7 +22,7 @@ pub(crate) struct BulkTally {
     /// The first failures, each with the number of its line.
     failures: Mutex<Vec<(u64, Failure)>>,
     /// Why the last failed request failed, for the progress display. Cleared by a success.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
 }
 
 impl BulkTally {
@@ -49,18 +49,18 @@ impl BulkTally {
         failures
     }
 
-    pub(crate) fn trouble(&self) -> Option<String> {
-        let trouble = self.trouble.lock();
-        trouble.unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn last_error(&self) -> Option<String> {
+        let last_error = self.last_error.lock();
+        last_error.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn set_trouble(&self, why: Option<String>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    pub(super) fn set_last_error(&self, why: Option<String>) {
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
     pub(crate) fn add_done(&self, count: u64) {
         self.done.fetch_add(count, Ordering::Relaxed);
-        self.set_trouble(None);
+        self.set_last_error(None);
     }
 
     pub(crate) fn add_replaced(&self) {

@@ -87,11 +87,11 @@ fn pending_reasons(reply: &RepairReport) -> Vec<String> {
         let PairStatus {
             node,
             peer,
-            trouble,
+            trouble: last_error,
             ..
         } = pair;
-        let trouble = trouble.as_deref().unwrap_or("not compared yet");
-        format!("{node} and {peer}: {trouble}")
+        let last_error = last_error.as_deref().unwrap_or("not compared yet");
+        format!("{node} and {peer}: {last_error}")
     });
     unresponsive_lines(reply).chain(unfinished).collect()
 }

@@ -15,7 +15,7 @@ use crate::{
     world::{
         World,
         key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
-        net::Trouble,
+        net::LinkFault,
     },
 };
 
@@ -128,9 +128,9 @@ impl World {
 
     /// Returns whether a message between two of `nodes` was lost or slow at any time from `since` on.
     pub(super) fn has_unreliable_link(&self, nodes: &[usize], since: u64) -> bool {
-        let mut troubles = [Trouble::Loss, Trouble::Delay, Trouble::Congestion].into_iter();
+        let mut faults = [LinkFault::Loss, LinkFault::Delay, LinkFault::Congestion].into_iter();
         self.options.has_high_latency()
-            || troubles.any(|trouble| self.network.had_fault(trouble, nodes, since))
+            || faults.any(|fault| self.network.had_fault(fault, nodes, since))
     }
 
     /// Returns why the network may be too slow for every attempt of a request, in which `nodes` take part.
@@ -171,7 +171,7 @@ impl World {
             "the timeout is too short for the links"
         } else if is_majority_blocked {
             LINKS_BLOCKED
-        } else if self.network.had_fault(Trouble::Congestion, nodes, since) {
+        } else if self.network.had_fault(LinkFault::Congestion, nodes, since) {
             LINK_CONGESTED
         } else {
             return None;

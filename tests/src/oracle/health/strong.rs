@@ -17,7 +17,7 @@ use crate::{
         strong_availability::{GUARANTEE, has_majorities, rejected_despite_majority},
     },
     process::OpenRequest,
-    world::{World, key_layout::TOKEN_SEED, net::Trouble},
+    world::{World, key_layout::TOKEN_SEED, net::LinkFault},
 };
 
 /// The messages in sequence of a write that is forwarded, and runs both phases of Paxos.
@@ -99,12 +99,12 @@ impl World {
             } else {
                 net.tail_max
             };
-        let is_late = |trouble| self.network.had_fault(trouble, &nodes, since);
+        let is_late = |fault| self.network.had_fault(fault, &nodes, since);
         let is_prompt = net.loss <= LOSS_TOLERATED
             && !self.options.sites.is_on()
             && !self.options.has_high_latency()
-            && !is_late(Trouble::Delay)
-            && !is_late(Trouble::Congestion);
+            && !is_late(LinkFault::Delay)
+            && !is_late(LinkFault::Congestion);
         Some(
             if nodes
                 .iter()
@@ -115,7 +115,7 @@ impl World {
                 Persistent(OLDER_RING)
             } else if let Some(cause) = self.persistent_network_cause(node, &owners, &nodes, waiting) {
                 cause
-            } else if budget < WRITE_HOPS * delay_max && is_late(Trouble::Delay) {
+            } else if budget < WRITE_HOPS * delay_max && is_late(LinkFault::Delay) {
                 Persistent("late votes can outlast the timeout")
             } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
                 Transient("a message is lost or late, and success follows soon")

@@ -60,7 +60,7 @@ impl AntiEntropy {
                 behind_keys: pair.behind_keys,
                 moved_keys: pair.moved_keys,
                 moved_bytes: pair.moved_bytes,
-                trouble: pair.trouble.to_owned(),
+                last_error: pair.last_error.to_owned(),
             }
         };
         self.pairs.iter().map(report).collect()

@@ -126,7 +126,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
             .iter()
-            .any(|pair| pair.trouble.contains("cannot be scanned"))
+            .any(|pair| pair.last_error.contains("cannot be scanned"))
         {
             return;
         }

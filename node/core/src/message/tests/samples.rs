@@ -528,7 +528,7 @@ fn report() -> PeerSyncReport {
         behind_keys: 7,
         moved_keys: 8,
         moved_bytes: 9,
-        trouble: "t".to_owned(),
+        last_error: "t".to_owned(),
     }
 }
 
@@ -614,7 +614,7 @@ fn hint() -> Vec<Message> {
         bytes: 4,
         oldest_ms: 5,
         per_minute: 6,
-        trouble: "t".to_owned(),
+        last_error: "t".to_owned(),
     };
     let bodies = vec![
         HintMessage::Store {

@@ -23,11 +23,11 @@ pub(super) fn unknown_outcome(
 ) -> ErrorBody {
     let key = &write.record_key;
     let pending = replication.into_iter().flat_map(Replication::pending);
-    let troubles = pending.map(|(node, limit)| {
+    let errors = pending.map(|(node, limit)| {
         let why = limit.map_or("no response", Limit::as_str);
         format!("{}: {why}", cx.cluster.name(node))
     });
-    let troubles = troubles.collect::<Vec<_>>().join(", ");
+    let errors = errors.collect::<Vec<_>>().join(", ");
     let stored_on = || replication.into_iter().flat_map(|sent| sent.acks().nodes());
     let count = stored_on().count();
     let w = quorum.votes_needed();
@@ -44,10 +44,10 @@ pub(super) fn unknown_outcome(
              them are primary replicas"
         )
     };
-    let message = if troubles.is_empty() {
+    let message = if errors.is_empty() {
         format!("{shortfall}. The write may appear later")
     } else {
-        format!("{shortfall} ({troubles}). The write may appear later")
+        format!("{shortfall} ({errors}). The write may appear later")
     };
     let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
     error.stored_on = cx.cluster.names(stored_on());

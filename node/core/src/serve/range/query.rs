@@ -471,21 +471,21 @@ impl QueryOp {
             );
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
-        let mut troubles = Vec::new();
+        let mut errors = Vec::new();
         for node in self
             .voters()
             .into_iter()
             .filter(|node| !self.pages.has_responded(*node))
         {
             let name = cx.cluster.name(node);
-            troubles.push(match self.rejections.get(&node) {
+            errors.push(match self.rejections.get(&node) {
                 Some(rejection) => format!("{name}: {rejection}"),
                 None if !cx.cluster.reaches(node) => format!("{name}: unreachable"),
                 None if self.pages.was_called(node) => format!("{name}: no response"),
                 None => continue,
             });
         }
-        let troubles = troubles.join(", ");
+        let errors = errors.join(", ");
         if let Some(IndexInfo { name, .. }) = self.plan.index()
             && self
                 .pages
@@ -493,7 +493,7 @@ impl QueryOp {
                 .any(|node| self.is_building_index(node))
         {
             let mut message = format!(
-                "index {name:?} of bucket {bucket:?} is not built yet ({troubles}). Wait for it with \
+                "index {name:?} of bucket {bucket:?} is not built yet ({errors}). Wait for it with \
                  `quorate index wait {bucket} {name}`"
             );
             // An index is not rebuilt while its bucket has a gap.
@@ -517,7 +517,7 @@ impl QueryOp {
             "Try again"
         };
         let message = format!(
-            "too few replicas in bucket {bucket:?} responded to the query ({troubles}). {advice}"
+            "too few replicas in bucket {bucket:?} responded to the query ({errors}). {advice}"
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

@@ -244,11 +244,11 @@ impl ClusterMetrics {
             series.set(gauge(pairs as u64));
         };
         count("agreed", |pair| {
-            pair.behind_keys == 0 && pair.trouble.is_empty()
+            pair.behind_keys == 0 && pair.last_error.is_empty()
         });
         count("behind", |pair| pair.behind_keys != 0);
         count("failed", |pair| {
-            pair.behind_keys == 0 && !pair.trouble.is_empty()
+            pair.behind_keys == 0 && !pair.last_error.is_empty()
         });
         let behind = now.replica_pairs.iter().map(|pair| pair.behind_keys).sum();
         self.behind_keys.set(gauge(behind));

@@ -170,35 +170,35 @@ impl Folder {
         };
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check_empty_or_backup(path)?,
-            Err(error) => return Err(self.trouble("", &error)),
+            Err(error) => return Err(self.io_failure("", &error)),
             Ok(()) => {}
         }
         let lock = open_regular(
             File::options().write(true).create(true).mode(0o600),
             &path.join("lock"),
         )
-        .map_err(|e| self.trouble("lock", &e))?;
+        .map_err(|e| self.io_failure("lock", &e))?;
         match lock.try_lock() {
             Ok(()) => {
                 // Remove leftover temporary files only now: the lock proves that no other backup is
                 // still writing them.
-                remove_temp_files(path).map_err(|error| self.trouble("", &error))?;
+                remove_temp_files(path).map_err(|error| self.io_failure("", &error))?;
                 Ok(BackupLock(Some(lock)))
             }
             Err(TryLockError::WouldBlock) => Err(Failure::usage(format!(
                 "another backup is being written to {}",
                 self.name
             ))),
-            Err(TryLockError::Error(error)) => Err(self.trouble("lock", &error)),
+            Err(TryLockError::Error(error)) => Err(self.io_failure("lock", &error)),
         }
     }
 
     /// Checks that a directory is empty or holds a backup.
     fn check_empty_or_backup(&self, path: &Path) -> Result<(), Failure> {
-        let files = fs::read_dir(path).map_err(|error| self.trouble("", &error))?;
+        let files = fs::read_dir(path).map_err(|error| self.io_failure("", &error))?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         let names: io::Result<Vec<String>> = names.collect();
-        let names = names.map_err(|error| self.trouble("", &error))?;
+        let names = names.map_err(|error| self.io_failure("", &error))?;
         let is_ours = |name: &String| MANIFESTS.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX));
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
@@ -220,10 +220,10 @@ impl Folder {
             Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(self.trouble(file, &error)),
+                Err(error) => Err(self.io_failure(file, &error)),
             },
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.size(file).map_err(|e| self.trouble(file, &e)),
+            Files::Objects(objects) => objects.size(file).map_err(|e| self.io_failure(file, &e)),
         }
     }
 
@@ -246,7 +246,7 @@ impl Folder {
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
-        match read.map_err(|error| self.trouble(file, &error))? {
+        match read.map_err(|error| self.io_failure(file, &error))? {
             Some(bytes) if self.suffix == ENCRYPTED_SUFFIX => {
                 self.keys.decrypt(&self.path_of(file), &bytes).map(Some)
             }
@@ -267,7 +267,7 @@ impl Folder {
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.write(file, bytes),
         };
-        written.map_err(|error| self.trouble(file, &error))?;
+        written.map_err(|error| self.io_failure(file, &error))?;
         Ok(bytes.len() as u64)
     }
 
@@ -280,7 +280,7 @@ impl Folder {
         };
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(self.trouble(file, &error))
+                Err(self.io_failure(file, &error))
             }
             _ => Ok(()),
         }
@@ -323,11 +323,11 @@ impl Folder {
         let Some(path) = self.directory() else {
             return Ok(self.name.trim_end_matches('/').to_owned());
         };
-        let whole = path.canonicalize().map_err(|e| self.trouble("", &e))?;
+        let whole = path.canonicalize().map_err(|e| self.io_failure("", &e))?;
         Ok(whole.display().to_string())
     }
 
-    fn trouble(&self, file: &str, error: &io::Error) -> Failure {
+    fn io_failure(&self, file: &str, error: &io::Error) -> Failure {
         Failure::new(
             ErrorCode::Internal,
             format!("{}: {error}", self.path_of(file)),

@@ -177,7 +177,7 @@ impl SwapRun<'_> {
                 Err(error) => Failure::from(error),
             };
             let notice = tally
-                .trouble()
+                .last_error()
                 .is_none()
                 .then(|| format!("waiting: {failure}"));
             backoff.on_error(failure).await?;

@@ -28,7 +28,7 @@ pub(super) fn report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
                 bytes: totals.bytes,
                 oldest_ms: totals.oldest_ms,
                 per_minute: totals.per_minute,
-                trouble: Some(totals.trouble.clone()).filter(|why| !why.is_empty()),
+                trouble: Some(totals.last_error.clone()).filter(|why| !why.is_empty()),
             });
         }
     }

@@ -100,6 +100,6 @@ fn add_pair_report(
         behind_keys: pair.behind_keys,
         moved_keys: pair.moved_keys,
         moved_bytes: pair.moved_bytes,
-        trouble: Some(pair.trouble.clone()).filter(|why| !why.is_empty()),
+        trouble: Some(pair.last_error.clone()).filter(|why| !why.is_empty()),
     });
 }

@@ -345,16 +345,16 @@ impl ReadOp {
         let rejected = rejections
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
-        let mut troubles: Vec<String> = rejected.collect();
+        let mut errors: Vec<String> = rejected.collect();
         let down = self.repair_quorum.missing_voters(|node| cx.cluster.reaches(node));
-        troubles.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
+        errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Check these replicas, and try again. A lower r may return stale data",
             &self.record_key,
             self.repair_quorum.votes_needed(),
             self.quorum.owners().len(),
-            troubles.join(", "),
+            errors.join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
