@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Span;
 
 use crate::{
-    lane::{Lane, SendError, PendingResponse},
+    node_connection::{NodeConnection, SendError, PendingResponse},
     node_link::{DialCause, DialError, InFlightGuard, NodeLink},
     pool::Pool,
     backpressure::AdmissionQueue,
@@ -185,7 +185,7 @@ impl RetryState<'_> {
                 (None, None) => {
                     // One node may have a wrong clock or old files. So a refusal of the certificate is
                     // final only if no other node has accepted it.
-                    let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
+                    let is_accepted = self.tried.iter().any(|link| link.connection().is_some());
                     if let Some(reason) = denial.take().filter(|_| !is_accepted) {
                         self.last_node_error = Some(ErrorBody::new(ErrorCode::Denied, reason));
                         return Err(self.final_error());
@@ -356,16 +356,16 @@ impl RetryState<'_> {
     /// Sends the request to one node, and waits until there is an answer or another node should be
     /// asked.
     async fn attempt(&mut self, link: &Arc<NodeLink>) -> AttemptResult {
-        let lane = match link.lane() {
-            Some(lane) => lane,
+        let connection = match link.connection() {
+            Some(connection) => connection,
             // Boxed: the state of a handshake would make the future of every operation large.
             None => match Box::pin(self.dial(link)).await {
-                Ok(lane) => lane,
+                Ok(connection) => connection,
                 Err(ended) => return ended,
             },
         };
         if is_long_poll(self.request)
-            && Box::pin(timeout_at(self.deadline, lane.admit_long_poll()))
+            && Box::pin(timeout_at(self.deadline, connection.admit_long_poll()))
                 .await
                 .is_err()
         {
@@ -381,7 +381,7 @@ impl RetryState<'_> {
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry(self.request, budget, self.maybe_applied);
-        let pending = match lane.send(self.request) {
+        let pending = match connection.send(self.request) {
             Ok(pending) => pending,
             Err(SendError::Closed) => {
                 return AttemptResult::NotSent(format!(
@@ -408,7 +408,7 @@ impl RetryState<'_> {
 
     /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
     /// connecting and returns that answer as `Err`.
-    async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<Lane>, AttemptResult> {
+    async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<NodeConnection>, AttemptResult> {
         let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
         tokio::pin!(dialling);
         let mut slow = self.slow_attempt.take();
@@ -427,7 +427,7 @@ impl RetryState<'_> {
         };
         self.slow_attempt = slow;
         match dialled {
-            Ok(Ok(lane)) => Ok(lane),
+            Ok(Ok(connection)) => Ok(connection),
             Ok(Err(reason)) if reason.cause == DialCause::CertificateRejected => {
                 Err(AttemptResult::Denied(format!("{}: {reason}", link.label())))
             }

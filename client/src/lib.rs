@@ -159,7 +159,7 @@ mod document;
 mod error;
 mod failover;
 mod ids;
-mod lane;
+mod node_connection;
 mod latency;
 mod node_link;
 mod ops;

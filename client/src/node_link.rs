@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     error::ConnectError,
-    lane::Lane,
+    node_connection::NodeConnection,
     latency::LatencyEstimator,
     retry::Backoff,
     node_selection::{Candidate, LinkHealth},
@@ -114,7 +114,7 @@ pub(crate) struct NodeLink {
     pub(crate) address: String,
     /// Held while connecting, so that only one task connects.
     pub(crate) dial_lock: Arc<tokio::sync::Mutex<()>>,
-    lane: ArcSwapOption<Lane>,
+    connection: ArcSwapOption<NodeConnection>,
     dial_state: Mutex<DialState>,
     is_dial_requested: AtomicBool,
     stats: Mutex<NodeStats>,
@@ -126,7 +126,7 @@ impl NodeLink {
             name,
             address,
             dial_lock: Arc::default(),
-            lane: ArcSwapOption::empty(),
+            connection: ArcSwapOption::empty(),
             dial_state: Mutex::new(DialState {
                 last_failure: None,
                 backoff: None,
@@ -146,8 +146,8 @@ impl NodeLink {
     }
 
     /// The connection, if it is open.
-    pub(crate) fn lane(&self) -> Option<Arc<Lane>> {
-        self.lane.load_full().filter(|lane| !lane.is_closed())
+    pub(crate) fn connection(&self) -> Option<Arc<NodeConnection>> {
+        self.connection.load_full().filter(|connection| !connection.is_closed())
     }
 
     pub(crate) fn on_dial_started(&self, now: Instant) {
@@ -161,11 +161,11 @@ impl NodeLink {
         (began + FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
     }
 
-    pub(crate) fn on_connected(&self, lane: Arc<Lane>) {
+    pub(crate) fn on_connected(&self, connection: Arc<NodeConnection>) {
         let mut dial_state = self.dial_state();
         dial_state.last_failure = None;
         dial_state.backoff = None;
-        self.lane.store(Some(lane));
+        self.connection.store(Some(connection));
     }
 
     pub(crate) fn on_dial_failed(&self, error: DialError, now: Instant, seed: u64) {
@@ -190,12 +190,12 @@ impl NodeLink {
     /// Returns the node's health, load and latency, for routing. If the node is not connected, also
     /// asks the background maintenance task to connect.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
-        let unsent = self.lane.load().as_ref().and_then(|lane| lane.unsent());
+        let unsent = self.connection.load().as_ref().and_then(|connection| connection.unsent());
         let mut stats = self.stats();
         if stats.rtt_measured_at.is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
-            && let Some(lane) = self.lane.load().as_ref()
+            && let Some(connection) = self.connection.load().as_ref()
         {
-            stats.min_rtt = lane.min_rtt();
+            stats.min_rtt = connection.min_rtt();
             stats.rtt_measured_at = Some(now);
         }
         // The latency estimate of an unused node decays towards zero, so use the network's round-trip
@@ -228,7 +228,7 @@ impl NodeLink {
     fn request_dial(&self) -> LinkHealth {
         self.is_dial_requested.store(true, Ordering::Relaxed);
         // A lost connection means that the node is down, until a new attempt succeeds.
-        if self.lane.load().is_some() || self.dial_state().last_failure.is_some() {
+        if self.connection.load().is_some() || self.dial_state().last_failure.is_some() {
             LinkHealth::Down
         } else {
             LinkHealth::Untried
@@ -244,7 +244,7 @@ impl NodeLink {
     pub(crate) fn needs_dial(&self, now: Instant) -> bool {
         self.is_dial_requested.load(Ordering::Relaxed)
             && self.backoff_error(now).is_none()
-            && self.lane().is_none()
+            && self.connection().is_none()
             && self.dial_lock.try_lock().is_ok()
     }
 

@@ -29,7 +29,7 @@ use crate::{
     error::ConnectError,
     failover::Failover,
     ids::OpId,
-    lane::Lane,
+    node_connection::NodeConnection,
     node_link::{DialCause, DialError, FAILOVER_AFTER, NodeLink},
     profile::Profile,
     backpressure::{AdmissionQueue, Timeout},
@@ -152,13 +152,13 @@ impl Pool {
         let is_site_given = self.site.get().is_some();
         let mut seeds = self.entry_points().to_vec();
         let mut rejection = None;
-        let (lane, ring) = loop {
-            if let Some((position, lane)) = self.connect_to_any_seed(&seeds).await {
+        let (connection, ring) = loop {
+            if let Some((position, connection)) = self.connect_to_any_seed(&seeds).await {
                 if self.is_pinned() {
                     return Ok(());
                 }
-                match self.fetch_ring(&lane).await {
-                    Ok(ring) => break (lane, ring),
+                match self.fetch_ring(&connection).await {
+                    Ok(ring) => break (connection, ring),
                     // This seed may not have been admitted yet, while the others can serve.
                     Err(why) => rejection = Some(ConnectError::Ring(why)),
                 }
@@ -177,7 +177,7 @@ impl Pool {
             self.check_seed_sites(&ring).await?;
         }
         self.install_ring(ring);
-        self.reuse_seed_connection(lane);
+        self.reuse_seed_connection(connection);
         Ok(())
     }
 
@@ -230,7 +230,7 @@ impl Pool {
     }
 
     /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
-    async fn connect_to_any_seed(self: &Arc<Self>, seeds: &[Arc<NodeLink>]) -> Option<(usize, Arc<Lane>)> {
+    async fn connect_to_any_seed(self: &Arc<Self>, seeds: &[Arc<NodeLink>]) -> Option<(usize, Arc<NodeConnection>)> {
         let mut dials = JoinSet::new();
         let mut seeds = seeds.iter().enumerate();
         loop {
@@ -239,7 +239,7 @@ impl Pool {
                 let seed = seed.clone();
                 dials.spawn(async move {
                     let _guard = seed.dial_lock.lock().await;
-                    pool.dial(&seed).await.map(|lane| (position, lane))
+                    pool.dial(&seed).await.map(|connection| (position, connection))
                 });
             }
             tokio::select! {
@@ -260,8 +260,8 @@ impl Pool {
     /// Explains why the client has not connected.
     fn connect_error(&self) -> ConnectError {
         let links = self.entry_points();
-        if let Some(lane) = links.iter().find_map(|link| link.lane()) {
-            return ConnectError::Ring(format!("{} did not respond in time", lane.node()));
+        if let Some(connection) = links.iter().find_map(|link| link.connection()) {
+            return ConnectError::Ring(format!("{} did not respond in time", connection.node()));
         }
         let why = |link: &Arc<NodeLink>| {
             let error = link
@@ -281,11 +281,11 @@ impl Pool {
     pub(crate) async fn connection_to(
         self: &Arc<Self>,
         link: Arc<NodeLink>,
-    ) -> Result<Arc<Lane>, DialError> {
+    ) -> Result<Arc<NodeConnection>, DialError> {
         let dialled = async {
             let guard = link.dial_lock.clone().lock_owned().await;
-            if let Some(lane) = link.lane() {
-                return Some(Ok(lane));
+            if let Some(connection) = link.connection() {
+                return Some(Ok(connection));
             }
             if let Some(error) = link.backoff_error(Instant::now()) {
                 return Some(Err(error));
@@ -313,7 +313,7 @@ impl Pool {
     }
 
     /// Makes one connection attempt. Must run on the client's own runtime, with the link's lock held.
-    async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<Lane>, DialError> {
+    async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
         let epoch = self.epoch();
         let open = handshake::open(&self.endpoint, &self.credentials, link, epoch);
         let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
@@ -336,18 +336,18 @@ impl Pool {
                         pool.on_ring_update(node, body);
                     }
                 };
-                let connection = opened.connection;
+                let quic = opened.connection;
                 let hello = &opened.reply;
                 let (send, receive) = opened.streams;
                 let reader = opened.reader;
                 let tracker = &self.tracker;
-                let lane =
-                    Lane::start(connection, hello, send, receive, reader, tracker, on_ring_update);
-                link.on_connected(lane.clone());
+                let connection =
+                    NodeConnection::start(quic, hello, send, receive, reader, tracker, on_ring_update);
+                link.on_connected(connection.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
-                    self.tracker.spawn(refresh_ring(self.clone(), lane.clone()));
+                    self.tracker.spawn(refresh_ring(self.clone(), connection.clone()));
                 }
-                Ok(lane)
+                Ok(connection)
             }
             Err(error) => {
                 self.mark_down(link, error.clone());
@@ -361,8 +361,8 @@ impl Pool {
         tracing::debug!(node = link.label(), %error, "cannot connect");
         link.on_dial_failed(error, Instant::now(), self.rng_seed());
         // The node may have a new address, so fetch the current ring from any connected node.
-        if let Some(lane) = self.any_lane() {
-            self.tracker.spawn(refresh_ring(self.clone(), lane));
+        if let Some(connection) = self.any_connection() {
+            self.tracker.spawn(refresh_ring(self.clone(), connection));
         }
     }
 
@@ -421,15 +421,15 @@ impl Pool {
     }
 
     /// Asks one node for its ring. The caller sets a timeout.
-    async fn fetch_ring(&self, lane: &Arc<Lane>) -> Result<Ring, String> {
+    async fn fetch_ring(&self, connection: &Arc<NodeConnection>) -> Result<Ring, String> {
         let sent = Instant::now();
-        let mut pending = lane
+        let mut pending = connection
             .send(&Request::Ring)
             .map_err(|error| format!("{error:?}"))?;
         let frame = pending
             .response()
             .await
-            .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
+            .ok_or_else(|| format!("{} closed the connection", connection.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
             self.clock.observe(reply.time_ms, sent, Instant::now());
@@ -441,7 +441,7 @@ impl Pool {
         let kind = response.kind();
         Err(format!(
             "{} responded with unexpected message kind {kind}",
-            lane.node()
+            connection.node()
         ))
     }
 
@@ -463,10 +463,10 @@ impl Pool {
     }
 
     /// Reuses a connection to a seed address as the connection to the ring member that answered there.
-    fn reuse_seed_connection(&self, lane: Arc<Lane>) {
+    fn reuse_seed_connection(&self, connection: Arc<NodeConnection>) {
         let table = self.routing_table.load();
-        if let Some(link) = table.as_ref().and_then(|table| table.link(lane.node())) {
-            link.on_connected(lane);
+        if let Some(link) = table.as_ref().and_then(|table| table.link(connection.node())) {
+            link.on_connected(connection);
         }
     }
 
@@ -475,10 +475,10 @@ impl Pool {
     }
 
     /// An open connection to any member of the ring.
-    fn any_lane(&self) -> Option<Arc<Lane>> {
+    fn any_connection(&self) -> Option<Arc<NodeConnection>> {
         let table = self.routing_table.load();
-        let mut lanes = table.iter().flat_map(|table| table.links());
-        lanes.find_map(|link| link.lane())
+        let mut links = table.iter().flat_map(|table| table.links());
+        links.find_map(|link| link.connection())
     }
 
     fn links(&self) -> Vec<Arc<NodeLink>> {
@@ -532,8 +532,8 @@ impl Pool {
 impl Drop for Pool {
     fn drop(&mut self) {
         for link in self.links() {
-            if let Some(lane) = link.lane() {
-                lane.close(close::SHUTDOWN);
+            if let Some(connection) = link.connection() {
+                connection.close(close::SHUTDOWN);
             }
         }
         // The thread must live until it has told the nodes.
@@ -559,11 +559,11 @@ fn random_seed() -> Result<u64, ConnectError> {
 }
 
 /// Fetches the ring from a node.
-async fn refresh_ring(pool: Arc<Pool>, lane: Arc<Lane>) {
-    let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&lane)).await;
+async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
+    let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&connection)).await;
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
-        Err(error) => tracing::debug!(node = lane.node(), error, "cannot fetch the newer ring"),
+        Err(error) => tracing::debug!(node = connection.node(), error, "cannot fetch the newer ring"),
     }
 }
 
@@ -588,8 +588,8 @@ async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
 
 fn check_connections(pool: &Arc<Pool>, now: Instant) {
     for link in pool.links() {
-        if let Some(lane) = link.lane() {
-            lane.check_liveness(now);
+        if let Some(connection) = link.connection() {
+            connection.check_liveness(now);
         } else if link.needs_dial(now) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {

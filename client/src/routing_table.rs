@@ -144,7 +144,7 @@ impl RoutingTable {
         // member can be reached. Skip a seed whose address has already answered this request.
         let was_tried = |seed: &Arc<NodeLink>| {
             let mut tried = tried.iter();
-            tried.any(|tried| tried.address == seed.address && tried.lane().is_some())
+            tried.any(|tried| tried.address == seed.address && tried.connection().is_some())
         };
         if eligible
             .candidates

@@ -55,11 +55,11 @@ pub struct MockNode {
     pub cancelled: Arc<AtomicUsize>,
     /// The cluster's time that the node reports with the ring; zero if it does not know the time.
     pub time_ms: Arc<AtomicU64>,
-    lanes: Lanes,
+    senders: ConnectionSenders,
 }
 
 /// A channel to each client connection, for answers and for messages that the node sends unasked.
-type Lanes = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
+type ConnectionSenders = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
 
 /// A cluster of simulated nodes, and a directory with a profile.
 pub struct MockCluster {
@@ -85,7 +85,7 @@ impl MockCluster {
                     closed_connections: Arc::default(),
                     cancelled: Arc::default(),
                     time_ms: Arc::default(),
-                    lanes: Arc::default(),
+                    senders: Arc::default(),
                 };
                 node.run(number, &ca, handler.clone(), ring.clone());
                 node
@@ -132,9 +132,9 @@ impl MockCluster {
             state: Phase::Stable,
             time_ms: 0,
         });
-        for lane in self.nodes[number].lanes.lock().unwrap().iter() {
+        for sender in self.nodes[number].senders.lock().unwrap().iter() {
             // Ignore a send error: the client may have disconnected.
-            drop(lane.try_send(encode(&response, 0)));
+            drop(sender.try_send(encode(&response, 0)));
         }
     }
 
@@ -215,7 +215,7 @@ impl MockNode {
         let connections = self.connections.clone();
         let closed_connections = self.closed_connections.clone();
         let cancelled = self.cancelled.clone();
-        let lanes = self.lanes.clone();
+        let senders = self.senders.clone();
         let time_ms = self.time_ms.clone();
         runtime.spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
@@ -229,7 +229,7 @@ impl MockNode {
                     ring: ring.clone(),
                     cancelled: cancelled.clone(),
                     time_ms: time_ms.clone(),
-                    lanes: lanes.clone(),
+                    senders: senders.clone(),
                 };
                 tokio::spawn(count_client_close(connection.clone(), closed_connections.clone()));
                 tokio::spawn(serve(connection, state));
@@ -255,7 +255,7 @@ struct ConnectionContext {
     ring: Arc<OnceLock<Ring>>,
     cancelled: Arc<AtomicUsize>,
     time_ms: Arc<AtomicU64>,
-    lanes: Lanes,
+    senders: ConnectionSenders,
 }
 
 async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
@@ -269,7 +269,7 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
         }
         Some(())
     });
-    state.lanes.lock().unwrap().push(queue.clone());
+    state.senders.lock().unwrap().push(queue.clone());
     let mut reader = FrameReader::new();
     loop {
         while let Some(frame) = reader.next_frame().unwrap() {

@@ -87,8 +87,8 @@ struct Liveness {
 
 /// An open QUIC connection to one node, with its unsent and unanswered requests.
 #[derive(Debug)]
-pub(crate) struct Lane {
-    connection: Connection,
+pub(crate) struct NodeConnection {
+    quic: Connection,
     node: String,
     /// The protocol version of the connection.
     protocol: u16,
@@ -100,12 +100,12 @@ pub(crate) struct Lane {
     unread_long_polls: Semaphore,
 }
 
-impl Lane {
+impl NodeConnection {
     /// Spawns the connection's reading and writing tasks in `tracker`, after the exchange of Hello.
     /// `reader` may already contain bytes that followed the node's Hello. The callback `on_ring_update`
     /// gets the node's name and every ring that the node sends unasked.
     pub(crate) fn start(
-        connection: Connection,
+        quic: Connection,
         hello: &quorate_wire::HelloReply,
         send: SendStream,
         receive: RecvStream,
@@ -113,8 +113,8 @@ impl Lane {
         tracker: &TaskTracker,
         on_ring_update: impl Fn(&str, &[u8]) + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let lane = Arc::new(Self {
-            connection,
+        let connection = Arc::new(Self {
+            quic,
             node: hello.node.clone(),
             protocol: hello.proto,
             shared: Mutex::new(ConnectionState {
@@ -132,11 +132,11 @@ impl Lane {
             long_poll_permits: Semaphore::new(usize::from(2 * LONG_POLL_GROUP)),
             unread_long_polls: Semaphore::new(0),
         });
-        tracker.spawn(lane.clone().pace_long_polls());
-        tracker.spawn(lane.clone().remeasure_rtt());
-        tracker.spawn(lane.clone().write_loop(send));
-        tracker.spawn(lane.clone().read_loop(receive, reader, on_ring_update));
-        lane
+        tracker.spawn(connection.clone().pace_long_polls());
+        tracker.spawn(connection.clone().remeasure_rtt());
+        tracker.spawn(connection.clone().write_loop(send));
+        tracker.spawn(connection.clone().read_loop(receive, reader, on_ring_update));
+        connection
     }
 
     /// The node's name, from its Hello message.
@@ -146,7 +146,7 @@ impl Lane {
 
     /// The shortest round-trip time that QUIC has measured on this connection.
     pub(crate) fn min_rtt(&self) -> Duration {
-        self.connection.min_rtt()
+        self.quic.min_rtt()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -187,7 +187,7 @@ impl Lane {
             self.wake_writer.notify_one();
         }
         Ok(PendingResponse {
-            lane: self.clone(),
+            connection: self.clone(),
             id,
             receiver,
             is_complete: false,
@@ -219,7 +219,7 @@ impl Lane {
     /// delayed.
     async fn remeasure_rtt(self: Arc<Self>) {
         let mut pause = REMEASURE_RTT_AFTER;
-        while timeout(pause, self.connection.closed()).await.is_err() && self.min_rtt() > NEARBY_RTT_MARGIN {
+        while timeout(pause, self.quic.closed()).await.is_err() && self.min_rtt() > NEARBY_RTT_MARGIN {
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.response().await;
             }
@@ -249,7 +249,7 @@ impl Lane {
             shared.send_buffer = BytesMut::new();
             shared.pending.drain()
         };
-        self.connection.close(code.into(), b"");
+        self.quic.close(code.into(), b"");
         self.wake_writer.notify_one();
         self.long_poll_permits.close();
         self.unread_long_polls.close();
@@ -260,7 +260,7 @@ impl Lane {
     /// Closes the connection if the node owes answers and sends no datagrams. Call this often: a
     /// killed node sends nothing, and QUIC alone would notice only after half a minute.
     pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
-        let datagrams = self.connection.stats().udp_rx.datagrams;
+        let datagrams = self.quic.stats().udp_rx.datagrams;
         let unresponsive_for = {
             let mut shared = self.lock();
             if shared.closed {
@@ -401,7 +401,7 @@ async fn dispatch(responses: Vec<MatchedResponse>) {
 /// A request that has been sent. Dropping this cancels it.
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
-    lane: Arc<Lane>,
+    connection: Arc<NodeConnection>,
     id: u64,
     receiver: oneshot::Receiver<Frame>,
     is_complete: bool,
@@ -419,7 +419,7 @@ impl PendingResponse {
 impl Drop for PendingResponse {
     fn drop(&mut self) {
         if !self.is_complete {
-            self.lane.cancel(self.id);
+            self.connection.cancel(self.id);
         }
     }
 }
