@@ -101,7 +101,7 @@ impl Replica {
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
                 let delta = before.filter(|_| has_one_op).map(|before| {
                     let mut delta = version_set.delta_since(before, &op_ids);
-                    delta.outline.omit_unchanged_fields(before);
+                    delta.partial.omit_unchanged_fields(before);
                     delta
                 });
                 let count = counted_at_ms

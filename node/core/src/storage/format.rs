@@ -147,11 +147,11 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
 /// sent, because the delta saves too little.
 #[must_use]
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
-    let Delta { base, outline } = delta;
-    let bytes = estimated_size(&outline) + codec::vector_bytes(&base);
+    let Delta { base, partial } = delta;
+    let bytes = estimated_size(&partial) + codec::vector_bytes(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
-    is_worth.then(|| encode_with_base(key, &Record::of(outline), &base).bytes)
+    is_worth.then(|| encode_with_base(key, &Record::of(partial), &base).bytes)
 }
 
 /// True if the header says that the bytes are a delta. Checks nothing else.

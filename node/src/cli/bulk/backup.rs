@@ -429,7 +429,7 @@ impl BucketCopy {
         let settings = bucket.clone();
         let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
         if let Some(chain) = &*base_chain {
-            source = source.skip_unchanged(Box::new(chain.outlines(&name)));
+            source = source.skip_unchanged(Box::new(chain.summary_lookup(&name)));
             if let Some((changed, _)) = changed {
                 let listing = changed_keys::listing(chain, &settings, bucket_id(&settings)?, changed);
                 source = source.with_known_keys(Box::new(listing));
@@ -440,7 +440,7 @@ impl BucketCopy {
                 if page.cursor.is_none() {
                     check_same_bucket(client, &bucket).await?;
                 }
-                if let Some((key, _)) = page.outlines.last() {
+                if let Some((key, _)) = page.summaries.last() {
                     let token = Token::of(seed, &bucket.name, &key.key).get();
                     position.store(begins + (token >> 32), Ordering::Relaxed);
                 }

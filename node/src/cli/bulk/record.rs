@@ -11,5 +11,5 @@ pub(crate) use self::{
         restore_request,
     },
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
-    scan::{Outline, BucketScan, ValuePage, bucket_id, check_same_bucket},
+    scan::{ValueSummary, BucketScan, ValuePage, bucket_id, check_same_bucket},
 };

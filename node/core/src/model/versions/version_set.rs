@@ -136,7 +136,7 @@ pub struct Delta {
     pub base: VersionVector,
     /// The state after the write, with empty values where `base` covers the version, and with only the
     /// new operation ids. It must be [completed](VersionSet::complete_delta) before it is merged.
-    pub outline: VersionSet,
+    pub partial: VersionSet,
 }
 
 impl VersionSet {

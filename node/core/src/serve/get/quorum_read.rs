@@ -524,9 +524,9 @@ impl ReadOp {
             .clone();
         let mut found = VersionVector::new();
         let mut is_compacted = false;
-        for outline in self.fetched_version_sets() {
-            found.join(outline.version_vector());
-            is_compacted |= outline.rules().may_have_dropped_nodes();
+        for versions in self.fetched_version_sets() {
+            found.join(versions.version_vector());
+            is_compacted |= versions.rules().may_have_dropped_nodes();
         }
         if found.dominates(&seen) {
             return None;

@@ -209,13 +209,13 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
     let (mut writer, key) = first_owner();
     let whole = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
-    let outline = decode(&fixture, &key, &whole).without_values();
-    let outline = record(&locate(&fixture, &key).0, outline);
+    let metadata = decode(&fixture, &key, &whole).without_values();
+    let metadata = record(&locate(&fixture, &key).0, metadata);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
         respond_to_fetch(
             &mut fixture,
-            ReplicaState::Present(outline.clone()),
+            ReplicaState::Present(metadata.clone()),
             true,
             true,
         );

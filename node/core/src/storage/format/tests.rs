@@ -159,7 +159,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
     );
     assert_eq!(
         decode_with_base(&KEY, &bytes),
-        Ok((Record::of(delta.outline), delta.base))
+        Ok((Record::of(delta.partial), delta.base))
     );
     let no_base = with_header(FLAG_DELTA, &[0; 4]);
     assert_eq!(

@@ -93,7 +93,7 @@ pub(super) fn listing<'a>(
         let unchanged =
             indexed.next_if(|(position, _)| changed.peek().is_none_or(|next| position < next));
         let unchanged = unchanged
-            .map(|(position, indexed)| (position, indexed.outline.map(|outline| outline.digest)));
+            .map(|(position, indexed)| (position, indexed.summary.map(|summary| summary.digest)));
         unchanged.or_else(|| {
             let position = changed.next()?;
             indexed.next_if(|(there, _)| *there == position);

@@ -27,7 +27,7 @@ use super::{
     manifest::{BucketBackup, FilePair, KeyPosition, Manifest, decode_name},
 };
 use crate::cli::{
-    bulk::record::{self, BulkRecord, Outline, RECORD_LINE_BYTES_MAX},
+    bulk::record::{self, BulkRecord, ValueSummary, RECORD_LINE_BYTES_MAX},
     failure::Failure,
     terminal::output::note,
 };
@@ -78,7 +78,8 @@ pub(super) struct IndexEntry {
     /// The hash of the key's JSON line in the record file, or [`DELETED_HASH`].
     pub(super) hash: u64,
     /// The digest and size of the key's values. `None` for a deleted key.
-    pub(super) outline: Option<Outline>,
+    #[serde(rename = "outline")]
+    pub(super) summary: Option<ValueSummary>,
 }
 
 /// The result of reading one record from a backup.
@@ -104,7 +105,8 @@ struct IndexEntryLine {
     sort: Option<String>,
     sort_base64: Option<String>,
     hash: u64,
-    outline: Option<Outline>,
+    #[serde(rename = "outline")]
+    summary: Option<ValueSummary>,
 }
 
 /// A backup and the earlier backups that it builds on, the newest first.
@@ -223,12 +225,12 @@ impl BackupChain {
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
-    pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<Outline> {
+    pub(super) fn summary_lookup<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<ValueSummary> {
         let mut entries = self.index_entries(bucket).peekable();
         move |key| {
             let position = self.newest().position(bucket, key.clone());
             while entries.next_if(|(there, _)| *there < position).is_some() {}
-            entries.next_if(|(there, _)| *there == position)?.1.outline
+            entries.next_if(|(there, _)| *there == position)?.1.summary
         }
     }
 
@@ -369,8 +371,8 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
                 [entry.key, entry.key_base64],
                 [entry.sort, entry.sort_base64],
             );
-            let IndexEntryLine { hash, outline, .. } = entry;
-            Some((key.ok().filter(has_valid_length)?, IndexEntry { hash, outline }))
+            let IndexEntryLine { hash, summary, .. } = entry;
+            Some((key.ok().filter(has_valid_length)?, IndexEntry { hash, summary }))
         });
         Some((block.offset, keys.collect::<Option<Vec<_>>>()?))
     })

@@ -124,7 +124,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         self.bucket().unreadable.extend(unreadable);
         self.bucket().keys_read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
-        for (key, outline) in page.outlines {
+        for (key, summary) in page.summaries {
             let mut entry = None;
             if self.base_entries.peek().is_some() {
                 let position = self.position(key.clone());
@@ -134,15 +134,15 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
             if let Some(record) = records.next_if(|record| record.key == key) {
                 let line = record.to_line();
                 let hash = xxh3_64(&line);
-                let outline = Some(outline);
+                let summary = Some(summary);
                 if entry.is_none_or(|(_, entry)| entry.hash != hash) {
-                    self.add(record.key, IndexEntry { hash, outline }, &line)?;
+                    self.add(record.key, IndexEntry { hash, summary }, &line)?;
                 }
             }
             let part = self.bucket();
             part.keys += 1;
-            part.siblings = part.siblings.saturating_add(outline.siblings);
-            part.bytes = part.bytes.saturating_add(outline.bytes);
+            part.siblings = part.siblings.saturating_add(summary.siblings);
+            part.bytes = part.bytes.saturating_add(summary.bytes);
             self.last_key = key;
         }
         if page.cursor.is_none() {
@@ -174,8 +174,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
                 };
                 let line = record.to_line();
                 let hash = DELETED_HASH;
-                let outline = None;
-                self.add(record.key, IndexEntry { hash, outline }, &line)?;
+                let summary = None;
+                self.add(record.key, IndexEntry { hash, summary }, &line)?;
             }
         }
         Ok(())

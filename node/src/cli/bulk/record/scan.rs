@@ -57,11 +57,11 @@ pub(crate) struct BucketScan<'a> {
 type KnownKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
 
 /// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
-type BaseLookup<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
+type BaseLookup<'a> = dyn FnMut(&Name) -> Option<ValueSummary> + Send + 'a;
 
 /// A summary of a key's values, from which an incremental backup sees whether the key has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Outline {
+pub(crate) struct ValueSummary {
     /// The digest of the key's versions, as a listing reports it.
     pub(crate) digest: u64,
     pub(crate) siblings: u64,
@@ -85,7 +85,7 @@ struct ValueReader<'a> {
 pub(crate) struct ValuePage {
     pub(crate) records: Vec<BulkRecord>,
     /// A summary of every key of the page in order, including the unchanged keys that were not read.
-    pub(crate) outlines: Vec<(Name, Outline)>,
+    pub(crate) summaries: Vec<(Name, ValueSummary)>,
     /// The keys that no replica can read, and why.
     pub(crate) corrupt: Vec<(Name, Failure)>,
     /// Where the next page begins.
@@ -187,14 +187,14 @@ impl<'a> BucketScan<'a> {
             return Ok(None);
         };
         let unchanged = page.items.iter().map(|item| {
-            (self.base_lookup)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
+            (self.base_lookup)(&item.name()).filter(|summary| Some(summary.digest) == item.digest)
         });
         let unchanged = unchanged.collect();
         let read = self.reader.read(page, unchanged).await?;
         self.is_throttled = read.time_share < TIME_SHARE_FULL;
-        let bytes: u64 = read.outlines.iter().map(|(_, outline)| outline.bytes).sum();
-        if let Some(each) = bytes.checked_div(read.outlines.len() as u64) {
-            self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.outlines.len();
+        let bytes: u64 = read.summaries.iter().map(|(_, summary)| summary.bytes).sum();
+        if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
+            self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.summaries.len();
             let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
@@ -274,7 +274,7 @@ impl<'a> ValueReader<'a> {
     async fn read(
         self,
         page: KeysReply,
-        unchanged: Vec<Option<Outline>>,
+        unchanged: Vec<Option<ValueSummary>>,
     ) -> Result<ValuePage, Failure> {
         let pending = (0..page.items.len())
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
@@ -291,8 +291,8 @@ impl<'a> ValueReader<'a> {
         };
         for (at, item) in page.items.into_iter().enumerate() {
             let key = Name::new(item.key, item.sort);
-            if let Some(outline) = unchanged[at] {
-                read.outlines.push((key, outline));
+            if let Some(summary) = unchanged[at] {
+                read.summaries.push((key, summary));
                 continue;
             }
             let siblings = match results.remove(&at) {
@@ -308,12 +308,12 @@ impl<'a> ValueReader<'a> {
                     // then skip a change.
                     let digest = listing_digest(&siblings);
                     let record = BulkRecord::new(key.clone(), siblings);
-                    let outline = Outline {
+                    let summary = ValueSummary {
                         digest,
                         siblings: record.siblings.len() as u64,
                         bytes: record.bytes(),
                     };
-                    read.outlines.push((key, outline));
+                    read.summaries.push((key, summary));
                     read.records.push(record);
                 }
                 // A key that does not fit into a response must not cost the other keys.
@@ -329,7 +329,7 @@ impl<'a> ValueReader<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.tally.add_done(read.outlines.len() as u64);
+        self.tally.add_done(read.summaries.len() as u64);
         Ok(read)
     }
 }

@@ -129,7 +129,7 @@ impl RecordRules for StrongState {
         };
         let mut delta = set.build_delta(before, op_ids, mode);
         // A proposal with so many operations that none of the older ones is left needs no base.
-        if delta.outline == *set {
+        if delta.partial == *set {
             delta.base = VersionVector::new();
         }
         delta

@@ -13,7 +13,7 @@ use crate::model::versions::{
 
 /// Returns `local` after it has merged the delta. None if it lacks the base.
 fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
-    let mut state = delta.outline.clone();
+    let mut state = delta.partial.clone();
     state.complete_delta(&delta.base, local).then(|| {
         let received = receive(local, state, &mut dot_allocator(9));
         received.expect("no dot is reused").version_set
@@ -29,11 +29,11 @@ fn a_delta_has_neither_older_values_nor_older_ids() {
     let four = put(Some(&three), &mut a, 4, &[&two], Some("four"));
     let delta = four.delta_since(&three, &[op(2), op(4)]);
     let values = delta
-        .outline
+        .partial
         .siblings()
         .filter_map(|(_, s)| s.value.clone());
     assert_eq!(values.collect::<Vec<_>>(), ["", "four"]);
-    assert!(delta.outline.find_op(op(1)).is_none() && delta.outline.find_op(op(2)).is_some());
+    assert!(delta.partial.find_op(op(1)).is_none() && delta.partial.find_op(op(2)).is_some());
     assert_eq!(merged(Some(&three), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&four), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&two), &delta), None);
@@ -99,12 +99,12 @@ proptest! {
             let before = states.last().expect("it begins with one");
             let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
             let next = next.expect("an increment changes the key");
-            let Delta { base, outline } = next.delta_since(before, &[]);
-            prop_assert!(outline.recent_op_count() <= count);
+            let Delta { base, partial } = next.delta_since(before, &[]);
+            prop_assert!(partial.recent_op_count() <= count);
             for local in &states {
-                let mut state = outline.clone();
+                let mut state = partial.clone();
                 // A proposal that has pushed out all older operations is whole, and needs no base.
-                let fits = local == before || outline == next;
+                let fits = local == before || partial == next;
                 prop_assert_eq!(state.complete_delta(&base, Some(local)), fits);
                 prop_assert!(!fits || state == next);
             }

@@ -298,9 +298,9 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
         let before = std::mem::take(&mut current);
         current = apply_write(Some(&before), &mut dot_allocator, next);
         let mut delta = current.delta_since(&before, &named);
-        assert!(delta.outline.complete_delta(&delta.base, Some(&behind)));
-        delta.outline.merge(&behind).expect("no dot is reused");
-        behind = delta.outline;
+        assert!(delta.partial.complete_delta(&delta.base, Some(&behind)));
+        delta.partial.merge(&behind).expect("no dot is reused");
+        behind = delta.partial;
     }
     assert_eq!(behind.recent_ops().parts(), current.recent_ops().parts());
 }

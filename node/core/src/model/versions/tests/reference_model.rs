@@ -203,7 +203,7 @@ impl CausalModel {
         let Some((delta, events)) = self.deltas.iter().nth_back(writes_ago) else {
             return;
         };
-        let mut state = delta.outline.clone();
+        let mut state = delta.partial.clone();
         let local = self.states[to].as_ref();
         if state.complete_delta(&delta.base, local) {
             let received = receive(local, state, &mut self.allocators[to]).expect("no dot is reused");

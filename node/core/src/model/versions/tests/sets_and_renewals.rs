@@ -160,7 +160,7 @@ fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
         assert!(behind.expire(NOW_MS + 1));
         assert_eq!(expiries(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         let mut delta = renewed.delta_since(&read, &[]);
-        assert!(!delta.outline.complete_delta(&delta.base, Some(&behind)));
+        assert!(!delta.partial.complete_delta(&delta.base, Some(&behind)));
     }
     let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
     assert_eq!(expiries(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);

@@ -45,14 +45,14 @@ impl VersionSet {
                 recent.insert(entry);
             }
         }
-        let outline = Self {
+        let partial = Self {
             siblings,
             vector: self.vector.clone(),
             recent_ops: recent,
             mode,
         };
         let base = before.vector.clone();
-        Delta { base, outline }
+        Delta { base, partial }
     }
 
     /// Takes the values that this outline lacks from `local`. False if `local` does not include `base`.

@@ -40,19 +40,19 @@ impl ReadOp {
     /// is suspect (may lack versions).
     pub(super) fn unanimous_record(&self) -> Option<Arc<StoredRecord>> {
         let first = self.full_records().next().filter(|_| !self.is_local_suspect)?;
-        let mut outline = None;
+        let mut metadata = None;
         let mut same = |copy: &FetchedCopy| match copy {
             FetchedCopy::Absent => false,
             FetchedCopy::Full(stored) => {
                 Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes)
             }
             FetchedCopy::Digest(record) => {
-                let outline = outline.get_or_insert_with(|| Record {
+                let metadata = metadata.get_or_insert_with(|| Record {
                     version_set: first.record.version_set.without_values(),
                     suspect: first.record.suspect,
                     vote: None,
                 });
-                **record == *outline
+                **record == *metadata
             }
         };
         self.copies()

@@ -127,7 +127,7 @@ impl ReadOp {
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
     pub(super) fn is_inconclusive(&self) -> bool {
-        let has_value = |outline: &VersionSet| outline.live_values(0).next().is_some();
+        let has_value = |versions: &VersionSet| versions.live_values(0).next().is_some();
         self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
 

@@ -207,14 +207,14 @@ impl ReadOp {
 
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
-    fn has_expired_leftover(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
+    fn has_expired_leftover(&self, versions: &VersionSet, merged: &VersionSet) -> bool {
         let is_removed = |dot| {
             merged
                 .siblings()
                 .any(|(of, sibling)| of == dot && sibling.value.is_none())
         };
         !self.notifiers().is_empty()
-            && outline
+            && versions
                 .siblings()
                 .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
     }
@@ -293,11 +293,11 @@ impl ReadOp {
             return self.wait();
         }
         let copy = self.calls.response(node).and_then(FetchResult::copy);
-        let outline = copy.and_then(FetchedCopy::version_set);
-        let holds = |outline: &VersionSet| {
-            outline.includes(merged) && !self.has_expired_leftover(outline, merged)
+        let versions = copy.and_then(FetchedCopy::version_set);
+        let holds = |versions: &VersionSet| {
+            versions.includes(merged) && !self.has_expired_leftover(versions, merged)
         };
-        if outline.is_some_and(holds) {
+        if versions.is_some_and(holds) {
             return self.on_repair_done(cx, node);
         }
         self.send_repairs(cx, &[node]);

@@ -116,7 +116,7 @@ impl Replicas {
     fn check_delta(&self, at: usize, after: &VersionSet) {
         let before = &self.states[at];
         let mut delta = after.delta_since(before, &[]);
-        delta.outline.omit_unchanged_fields(before);
+        delta.partial.omit_unchanged_fields(before);
         let Some(bytes) = format::encode_delta(&key(), delta, 1 << 30) else {
             return;
         };
