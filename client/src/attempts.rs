@@ -571,7 +571,7 @@ fn route(request: &Request) -> Route<'_> {
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             Route::Key(&write.bucket, &write.key)
         }
-        Request::Page(page) => page
+        Request::WriteBatch(page) => page
             .writes
             .first()
             .map_or(Route::Any, |write| Route::Key(&page.bucket, &write.key)),
@@ -618,7 +618,7 @@ fn set_timeout_and_retry(request: &mut Request, left: Duration, is_retry: bool) 
             write.retry |= is_retry;
             write.resent |= is_retry;
         }
-        Request::Page(page) => page.timeout_ms = left,
+        Request::WriteBatch(page) => page.timeout_ms = left,
         Request::Keys(keys) => keys.timeout_ms = left,
         Request::Query(query) => query.timeout_ms = left,
         Request::Wait(wait) => wait.timeout_ms = left,

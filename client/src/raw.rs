@@ -4,7 +4,7 @@
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
-    MaintenanceRequest, PageOutcome, PageRequest, QueryReply, Request, Response, Restore,
+    MaintenanceRequest, BatchWriteOutcome, WriteBatchRequest, QueryReply, Request, Response, Restore,
     RingRequest, RingStatus, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
@@ -77,21 +77,21 @@ pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply
     send_all(writes, usize::MAX, write).await
 }
 
-/// Sends puts as one [page](PageRequest) to a replica of the first key, and returns their outcomes in the
+/// Sends puts as one [page](WriteBatchRequest) to a replica of the first key, and returns their outcomes in the
 /// same order. Each put needs an operation id. A page that may have been applied is not sent again.
-pub async fn write_page(client: &Client, bucket: &str, puts: Vec<Put>) -> Result<Vec<PageOutcome>> {
+pub async fn write_batch(client: &Client, bucket: &str, puts: Vec<Put>) -> Result<Vec<BatchWriteOutcome>> {
     let count = puts.len();
     let writes = puts.into_iter().map(|put| WriteRequest {
         op_id: put.op_id.map(OpId::to_bytes).unwrap_or_default(),
         ..put.request
     });
-    let request = Request::Page(PageRequest {
+    let request = Request::WriteBatch(WriteBatchRequest {
         bucket: bucket.to_owned(),
         writes: writes.collect(),
         timeout_ms: 0,
     });
     let mut response = client.call(request, Idempotency::AtMostOnce, None).await?;
-    if let Response::Page(reply) = &mut response
+    if let Response::WriteBatch(reply) = &mut response
         && reply.outcomes.len() == count
     {
         return Ok(std::mem::take(&mut reply.outcomes));
@@ -106,7 +106,7 @@ pub fn with_delete_advice(error: Error) -> ErrorBody {
 }
 
 /// Fetches one page of a listing.
-pub async fn page(keys: &Keys) -> Result<KeysReply> {
+pub async fn keys_page(keys: &Keys) -> Result<KeysReply> {
     keys.page_raw().await
 }
 
@@ -116,7 +116,7 @@ pub const fn with_last_token(mut keys: Keys, last_token: u64) -> Keys {
     keys
 }
 
-/// Makes the [pages](page) of a listing carry the values on which the replicas agree.
+/// Makes the [pages](keys_page) of a listing carry the values on which the replicas agree.
 pub const fn with_values(mut keys: Keys) -> Keys {
     keys.request.values = true;
     keys

@@ -16,7 +16,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
-use self::context_cache::{BucketKey, Mark, ContextCache};
+use self::context_cache::{BucketKey, ObservedContext, ContextCache};
 use crate::{
     client::Client,
     error::Result,
@@ -152,8 +152,8 @@ impl Session {
 
     /// Returns the causal contexts that this session has seen for a key. The next read must be at
     /// least as new as each of them.
-    pub(crate) fn marks(&self, name: &BucketKey) -> Vec<Mark> {
-        self.contexts().marks(name)
+    pub(crate) fn observed_contexts(&self, name: &BucketKey) -> Vec<ObservedContext> {
+        self.contexts().contexts(name)
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
@@ -161,7 +161,7 @@ impl Session {
     pub(crate) fn record_read(
         &self,
         name: &BucketKey,
-        sent: &[Mark],
+        sent: &[ObservedContext],
         context: Option<&Context>,
     ) -> Result<()> {
         let read = self.contexts().record_read(name, sent, context);
@@ -226,9 +226,9 @@ impl SessionWrite {
 
     /// Keeps later writes from using the key's present contexts. A delete with one would miss a patch.
     pub(crate) fn mark_all_unread(&self) {
-        for mark in self.session.marks(&self.key) {
+        for observed in self.session.observed_contexts(&self.key) {
             self.session
-                .mark_unread(&self.key, Some(mark.context.as_bytes()));
+                .mark_unread(&self.key, Some(observed.context.as_bytes()));
         }
     }
 
@@ -236,12 +236,12 @@ impl SessionWrite {
     /// the key also has values of other writers.
     pub(crate) fn record_ack(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
         let context = reply.unread_context.as_ref().unwrap_or(&reply.context);
-        let mark = Mark {
+        let observed = ObservedContext {
             context: Context::from_bytes(context.clone()),
             on_owners: reply.hinted == 0,
             has_unread_values: unread || reply.unread_context.is_some(),
         };
-        self.session.contexts().record_write(&self.key, sent, mark);
+        self.session.contexts().record_write(&self.key, sent, observed);
     }
 }
 

@@ -91,7 +91,7 @@ impl Gossip {
             }
         }
         if self.next_sync <= now {
-            self.push_page(now);
+            self.push_sync_range(now);
         }
     }
 

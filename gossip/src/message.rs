@@ -12,7 +12,7 @@ use crate::member::MemberUpdate;
 /// The maximum number of membership updates piggybacked on a probe or its answer.
 pub const UPDATES_MAX: usize = 16;
 /// Most rows (one per member) in a page of the membership table.
-pub const PAGE_MAX: usize = 64;
+pub const SYNC_UPDATES_MAX: usize = 64;
 
 /// A gossip message. Each contains the sender's update about itself, which shows that it is alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ impl MessageKind {
     pub const fn updates_max(&self) -> usize {
         match self {
             Self::Ping(_) | Self::Ack(_) | Self::PingRequest { .. } | Self::Nack(_) => UPDATES_MAX,
-            Self::Push { .. } | Self::Pull => PAGE_MAX,
+            Self::Push { .. } | Self::Pull => SYNC_UPDATES_MAX,
         }
     }
 }

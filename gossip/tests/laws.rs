@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::prelude::*;
-use quorate_gossip::{Config, Gossip, Instant, MessageKind, Message, Output, PAGE_MAX, MemberState, MemberUpdate};
+use quorate_gossip::{Config, Gossip, Instant, MessageKind, Message, Output, SYNC_UPDATES_MAX, MemberState, MemberUpdate};
 use quorate_ring::{NodeId, NodeUuid};
 
 const MEMBERS: u64 = 150;
@@ -186,7 +186,7 @@ fn pages_carry_what_no_news_did() {
             }
         }
     }
-    assert!(largest > 0 && largest <= PAGE_MAX);
+    assert!(largest > 0 && largest <= SYNC_UPDATES_MAX);
     for node in (3..=MEMBERS).map(NodeId::new) {
         let incarnation = |detector: &Gossip| detector.member(node).unwrap().0.incarnation;
         assert_eq!(incarnation(&a), incarnation(&b), "{node}");

@@ -92,7 +92,7 @@ fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key
             .iter()
             .map(|op| world.workload.write(0, *op, &mut world.history))
             .collect();
-        world.send_page(0, attempts);
+        world.send_write_batch(0, attempts);
         cluster.wait(ms);
         cluster.world.crash(0, None);
         assert!(ms < 50 || (0..KEYS).all(|key| cluster.world.record(1, key).is_some()));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::effect::event::Mark;
+use quorate_core::effect::event::CoveragePoint;
 use quorate_sim::{Options, oracle::merkle, test_cluster::TestCluster};
 use quorate_wire::{
     QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, WaitRequest, WatchedRead,
@@ -241,7 +241,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
             has_reported |= pairs.any(|pair| pair.last_error.contains("a large collection differs"));
         });
     }
-    assert!(has_reported && (0..5).any(|node| cluster.has_reached(node, Mark::WideLeafSkipped)));
+    assert!(has_reported && (0..5).any(|node| cluster.has_reached(node, CoveragePoint::WideLeafSkipped)));
     cluster.finish();
 }
 
@@ -259,7 +259,7 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
     let leader = loop {
         cluster.world.step();
         assert!(cluster.world.now < until, "no leaf was walked");
-        let has_walked = |node: &usize| cluster.has_reached(*node, Mark::WideLeafCompared);
+        let has_walked = |node: &usize| cluster.has_reached(*node, CoveragePoint::WideLeafCompared);
         if let Some(leader) = [victim, other].into_iter().find(has_walked) {
             break leader;
         }
@@ -296,7 +296,7 @@ fn one_missing_item_is_repaired_without_listing_its_collection() {
         let listed = cluster.world.queries.leaf_keys - before;
         assert!(listed <= 16 * SECTION_RECORDS, "{listed} keys were listed");
     }
-    assert!((0..5).any(|node| cluster.has_reached(node, Mark::WideLeafCompared)));
+    assert!((0..5).any(|node| cluster.has_reached(node, CoveragePoint::WideLeafCompared)));
     cluster.finish();
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::effect::event::{Event, Mark};
+use quorate_core::effect::event::{Event, CoveragePoint};
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,
@@ -133,7 +133,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
         cluster.world.network.stall(node, a, now + delay * MS);
     }
     assert_eq!(cluster.get(a, KEY, 2).ops(), [op]);
-    assert!(cluster.has_reached(a, Mark::ReadOutranFallback));
+    assert!(cluster.has_reached(a, CoveragePoint::ReadOutranFallback));
     assert!(cluster.world.record(b, KEY).is_some());
     cluster.finish();
 }
@@ -153,7 +153,7 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
     cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
     cluster.wait(100);
     cluster.wait_until_settled();
-    assert!(cluster.has_reached(5, Mark::PageMergedInParts));
+    assert!(cluster.has_reached(5, CoveragePoint::PageMergedInParts));
     cluster.finish();
 }
 
@@ -180,7 +180,7 @@ fn a_join_resumes_within_its_transfers_after_a_restart() {
     cluster.world.crash(5, None);
     cluster.world.start(5);
     cluster.wait_until_settled();
-    assert!(cluster.has_reached(5, Mark::TransferResumed));
+    assert!(cluster.has_reached(5, CoveragePoint::TransferResumed));
     cluster.finish();
 }
 
@@ -208,7 +208,7 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
         cluster.wait(2);
     }
     cluster.wait(5_000);
-    assert!(cluster.has_reached(3, Mark::RequestPostponed));
+    assert!(cluster.has_reached(3, CoveragePoint::RequestPostponed));
     assert!(cluster.has_reported(3, |event| matches!(
         event,
         Event::Quarantined { records: 0, .. }

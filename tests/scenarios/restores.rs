@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster};
 use quorate_wire::{
     BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
-    PageOutcome, PageRequest, Request, Response, Restore, RestoredSibling, WriteGuard,
+    BatchWriteOutcome, WriteBatchRequest, Request, Response, Restore, RestoredSibling, WriteGuard,
     WriteRequest,
 };
 
@@ -228,16 +228,16 @@ fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() 
             },
         );
         let mut write = key.request(100, None);
-        let page = Request::Page(PageRequest {
+        let batch = Request::WriteBatch(WriteBatchRequest {
             bucket: BUCKET.to_owned(),
             writes: vec![write.clone()],
             timeout_ms: TIMEOUT_MS,
         });
         for node in 0..2 {
-            let Some(Response::Page(reply)) = key.cluster.request(node, page.clone(), TIMEOUT_MS) else {
+            let Some(Response::WriteBatch(reply)) = key.cluster.request(node, batch.clone(), TIMEOUT_MS) else {
                 panic!("the cluster is calm")
             };
-            let is_written = matches!(reply.outcomes[..], [PageOutcome::Written(_)]);
+            let is_written = matches!(reply.outcomes[..], [BatchWriteOutcome::Written(_)]);
             assert_eq!(is_written, node == 0 && mode != Mode::Strong, "{mode}");
         }
         write.resent = true;

@@ -13,7 +13,7 @@ mod listings;
 mod monitoring;
 pub mod operator;
 pub mod quorum_overlap;
-pub mod pages;
+pub mod write_batches;
 pub mod queries;
 pub mod redis;
 pub(crate) mod restores;

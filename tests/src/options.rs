@@ -206,7 +206,7 @@ pub struct WorkloadOptions {
     /// The most operations in a client's batch. With zero, no messages share a frame either.
     pub batch_max: usize,
     /// How many of the last keys stay unused until a page of writes creates them.
-    pub paged_keys: usize,
+    pub batch_keys: usize,
     /// Requests that are cancelled before or just after their answer, per million.
     pub cancelled: u32,
     /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.
@@ -433,7 +433,7 @@ impl Options {
             .with_zones()
             .with_long_outages()
             .with_upgrade()
-            .with_write_pages()
+            .with_write_batches()
             .with_short_leases()
             .with_corrupt_transfers()
     }

@@ -546,7 +546,7 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.hint_counts.counts_by_name());
-        faults.extend(&self.pages.counts);
+        faults.extend(&self.batch_writers.counts);
         faults.extend(self.site_oracle.counts_by_name());
         faults.extend(self.queries.counts_by_name());
         faults.extend(self.counters.counts_by_name());

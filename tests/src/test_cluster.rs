@@ -6,7 +6,7 @@
 pub mod admin;
 pub mod scale;
 
-use quorate_core::effect::event::{Event, Mark};
+use quorate_core::effect::event::{Event, CoveragePoint};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
@@ -117,9 +117,9 @@ impl TestCluster {
         events.any(|(reporter, event)| *reporter == node && matches(event))
     }
 
-    /// Returns true if the node has reported that it reached the code path with this `Mark`.
+    /// Returns true if the node has reported that it reached the code path with this `CoveragePoint`.
     #[must_use]
-    pub fn has_reached(&self, node: usize, mark: Mark) -> bool {
+    pub fn has_reached(&self, node: usize, mark: CoveragePoint) -> bool {
         self.has_reported(node, |event| *event == Event::Covered(mark))
     }
 

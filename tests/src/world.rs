@@ -44,7 +44,7 @@ use crate::{
         expiring_keys::ExpiryClients,
         operator::Operator,
         quorum_overlap::OverlapClient,
-        pages::PageClients,
+        write_batches::BatchWriters,
         queries::QueryClients,
         redis::RedisQueues,
         restores::RestoreClient,
@@ -211,7 +211,7 @@ pub struct World {
     /// The operator who waits until the replicas have converged.
     pub convergence: ConvergenceClient,
     pub(crate) overlap: OverlapClient,
-    pub(crate) pages: PageClients,
+    pub(crate) batch_writers: BatchWriters,
     pub(crate) revocations: Revocations,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
@@ -308,7 +308,7 @@ impl World {
             consumers: Consumers::new(&options),
             revocations: Revocations::new(options.seed),
             convergence: ConvergenceClient::new(options.seed),
-            pages: PageClients::new(options.seed),
+            batch_writers: BatchWriters::new(options.seed),
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
@@ -773,7 +773,7 @@ impl World {
         match waiting {
             Some(waiting) => {
                 let config = machine.view().config();
-                if self.check_page_reply(node, config, waiting.attempt.serial, &response) {
+                if self.check_batch_reply(node, config, waiting.attempt.serial, &response) {
                     return;
                 }
                 let result = self.observe_response(node, machine, &waiting.attempt, &response);

@@ -177,8 +177,8 @@ impl Get {
             request.key.clone(),
             request.sort.clone(),
         );
-        let sent = session.marks(&name);
-        let seen = sent.iter().map(|mark| mark.context.as_bytes().clone());
+        let sent = session.observed_contexts(&name);
+        let seen = sent.iter().map(|observed| observed.context.as_bytes().clone());
         request.session_contexts = seen.collect();
         let reply = match send_get(scope, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {

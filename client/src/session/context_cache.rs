@@ -17,7 +17,7 @@ pub(crate) type BucketKey = (String, Bytes, Bytes);
 
 /// A causal context that the session has seen. Later reads of the key must be at least as new.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct ObservedContext {
     pub(crate) context: Context,
     /// True if the key's replicas have the versions in this context; false if perhaps only fallbacks do.
     pub(crate) on_owners: bool,
@@ -28,7 +28,7 @@ pub(crate) struct Mark {
 /// The causal contexts that a session has seen for one key: the lower bound for its later reads.
 #[derive(Debug, Default)]
 struct KeyState {
-    marks: Vec<Mark>,
+    contexts: Vec<ObservedContext>,
     /// The number of writes to this key in progress. Each will add a causal context when it is acknowledged.
     writes_in_flight: usize,
 }
@@ -71,9 +71,9 @@ impl ContextCache {
     }
 
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
-    pub(crate) fn marks(&mut self, name: &BucketKey) -> Vec<Mark> {
+    pub(crate) fn contexts(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
         let state = self.keys.get(name);
-        state.map(|state| state.marks.clone()).unwrap_or_default()
+        state.map(|state| state.contexts.clone()).unwrap_or_default()
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that were
@@ -81,11 +81,11 @@ impl ContextCache {
     pub(crate) fn record_read(
         &mut self,
         name: &BucketKey,
-        sent: &[Mark],
+        sent: &[ObservedContext],
         context: Option<&Context>,
     ) -> Result<(), StaleRead> {
         let Some(context) = context else {
-            if sent.iter().any(|mark| !mark.on_owners) {
+            if sent.iter().any(|observed| !observed.on_owners) {
                 return Err(StaleRead);
             }
             // All replicas agree that the key is unknown: it was deleted, and its tombstone
@@ -93,24 +93,24 @@ impl ContextCache {
             self.replace(name, sent, None);
             return Ok(());
         };
-        let mark = Mark {
+        let observed = ObservedContext {
             context: context.clone(),
             on_owners: true,
             has_unread_values: false,
         };
-        self.replace(name, sent, Some(mark));
+        self.replace(name, sent, Some(observed));
         Ok(())
     }
 
     /// Records that the application never saw the values that this causal context covers.
     pub(crate) fn mark_unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
-        let marks = self
+        let contexts = self
             .keys
             .get_mut(name)
             .into_iter()
-            .flat_map(|state| &mut state.marks);
-        for mark in marks {
-            mark.has_unread_values |= Some(mark.context.as_bytes()) == context;
+            .flat_map(|state| &mut state.contexts);
+        for observed in contexts {
+            observed.has_unread_values |= Some(observed.context.as_bytes()) == context;
         }
     }
 
@@ -118,7 +118,7 @@ impl ContextCache {
     /// may carry.
     pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
         let state = self.keys.peek(name);
-        state.is_none_or(|state| state.marks.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX)
+        state.is_none_or(|state| state.contexts.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX)
     }
 
     /// Counts a write to this key as in progress, and returns the causal context to send with it, if any.
@@ -128,47 +128,47 @@ impl ContextCache {
         }
         let state = self.touch(name);
         state.writes_in_flight += 1;
-        let read = state.marks.iter().rfind(|mark| !mark.has_unread_values);
-        Ok(read.map(|mark| mark.context.clone()))
+        let read = state.contexts.iter().rfind(|observed| !observed.has_unread_values);
+        Ok(read.map(|observed| observed.context.clone()))
     }
 
     /// Stops counting a write to this key as in progress, whatever its outcome.
     pub(crate) fn end_write(&mut self, name: &BucketKey) {
         if let Some(state) = self.keys.get_mut(name) {
             state.writes_in_flight = state.writes_in_flight.saturating_sub(1);
-            if state.marks.is_empty() && state.writes_in_flight == 0 {
+            if state.contexts.is_empty() && state.writes_in_flight == 0 {
                 self.forget(name);
             }
         }
     }
 
     /// Records the acknowledgement of a write: the new context replaces the one that was sent.
-    pub(crate) fn record_write(&mut self, name: &BucketKey, sent: Option<&Context>, mark: Mark) {
-        let old = self.keys.get(name).map(|state| &state.marks[..]);
+    pub(crate) fn record_write(&mut self, name: &BucketKey, sent: Option<&Context>, observed: ObservedContext) {
+        let old = self.keys.get(name).map(|state| &state.contexts[..]);
         let old = old.unwrap_or_default().iter();
-        let replaced: Vec<Mark> = old
-            .filter(|mark| Some(&mark.context) == sent)
+        let replaced: Vec<ObservedContext> = old
+            .filter(|observed| Some(&observed.context) == sent)
             .cloned()
             .collect();
-        self.replace(name, &replaced, Some(mark));
+        self.replace(name, &replaced, Some(observed));
     }
 
     pub(crate) fn forget(&mut self, name: &BucketKey) {
         self.keys.pop(name);
     }
 
-    fn replace(&mut self, name: &BucketKey, old: &[Mark], new: Option<Mark>) {
+    fn replace(&mut self, name: &BucketKey, old: &[ObservedContext], new: Option<ObservedContext>) {
         if new.is_none() && !self.keys.contains(name) {
             return;
         }
         let state = self.touch(name);
-        state.marks.retain(|mark| !old.contains(mark));
+        state.contexts.retain(|observed| !old.contains(observed));
         if let Some(new) = new
-            && !state.marks.contains(&new)
+            && !state.contexts.contains(&new)
         {
-            state.marks.push(new);
+            state.contexts.push(new);
         }
-        if state.marks.is_empty() && state.writes_in_flight == 0 {
+        if state.contexts.is_empty() && state.writes_in_flight == 0 {
             self.forget(name);
         }
     }
@@ -182,17 +182,17 @@ impl ContextCache {
     pub(crate) fn export(&self) -> Vec<KeyContexts> {
         let keys = self.keys.iter().rev();
         keys
-            .filter(|(_, state)| !state.marks.is_empty())
+            .filter(|(_, state)| !state.contexts.is_empty())
             .map(|((bucket, key, sort), state)| KeyContexts {
                 bucket: bucket.clone(),
                 key: key.clone(),
                 sort: sort.clone(),
-                on_owners: state.marks.iter().all(|mark| mark.on_owners),
-                has_unread_values: state.marks.iter().any(|mark| mark.has_unread_values),
+                on_owners: state.contexts.iter().all(|observed| observed.on_owners),
+                has_unread_values: state.contexts.iter().any(|observed| observed.has_unread_values),
                 contexts: state
-                    .marks
+                    .contexts
                     .iter()
-                    .map(|mark| mark.context.as_bytes().clone())
+                    .map(|observed| observed.context.as_bytes().clone())
                     .collect(),
             })
             .collect()
@@ -203,12 +203,12 @@ impl ContextCache {
         for key in keys {
             let name = (key.bucket, key.key, key.sort);
             for context in key.contexts {
-                let mark = Mark {
+                let observed = ObservedContext {
                     context: Context::from_bytes(context),
                     on_owners: key.on_owners,
                     has_unread_values: key.has_unread_values,
                 };
-                self.replace(&name, &[], Some(mark));
+                self.replace(&name, &[], Some(observed));
             }
         }
     }
@@ -230,8 +230,8 @@ mod tests {
         Context::from_bytes(Bytes::from_static(text.as_bytes()))
     }
 
-    fn mark(text: &'static str) -> Mark {
-        Mark {
+    fn observed(text: &'static str) -> ObservedContext {
+        ObservedContext {
             context: context(text),
             on_owners: true,
             has_unread_values: false,
@@ -242,54 +242,54 @@ mod tests {
     fn a_read_has_to_cover_what_was_read_and_written_before() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        assert!(cache.marks(&k).is_empty());
+        assert!(cache.contexts(&k).is_empty());
         cache.record_read(&k, &[], Some(&context("1"))).unwrap();
-        assert_eq!(cache.marks(&k), [mark("1")]);
+        assert_eq!(cache.contexts(&k), [observed("1")]);
         // A write replaces the context that it was sent with, and no other.
         assert_eq!(cache.register_write(&k), Ok(Some(context("1"))));
-        cache.record_write(&k, Some(&context("1")), mark("2"));
+        cache.record_write(&k, Some(&context("1")), observed("2"));
         cache.end_write(&k);
-        assert_eq!(cache.marks(&k), [mark("2")]);
-        cache.record_write(&k, None, mark("3"));
-        assert_eq!(cache.marks(&k), [mark("2"), mark("3")]);
-        let sent = cache.marks(&k);
+        assert_eq!(cache.contexts(&k), [observed("2")]);
+        cache.record_write(&k, None, observed("3"));
+        assert_eq!(cache.contexts(&k), [observed("2"), observed("3")]);
+        let sent = cache.contexts(&k);
         // A read does not cover a write that was acknowledged while the read was in progress.
-        cache.record_write(&k, None, mark("4"));
+        cache.record_write(&k, None, observed("4"));
         cache.record_read(&k, &sent, Some(&context("5"))).unwrap();
-        assert_eq!(cache.marks(&k), [mark("4"), mark("5")]);
+        assert_eq!(cache.contexts(&k), [observed("4"), observed("5")]);
     }
 
     #[test]
     fn nothing_on_any_replica_is_believed_unless_only_fallbacks_had_it() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        cache.record_write(&k, None, mark("1"));
-        let sent = cache.marks(&k);
+        cache.record_write(&k, None, observed("1"));
+        let sent = cache.contexts(&k);
         assert_eq!(cache.record_read(&k, &sent, None), Ok(()));
         assert_eq!(cache.len(), 0);
-        let hinted = Mark {
+        let hinted = ObservedContext {
             context: context("2"),
             on_owners: false,
             has_unread_values: false,
         };
         cache.record_write(&k, None, hinted);
-        let sent = cache.marks(&k);
+        let sent = cache.contexts(&k);
         assert_eq!(cache.record_read(&k, &sent, None), Err(StaleRead));
-        assert_eq!(cache.marks(&k), sent);
+        assert_eq!(cache.contexts(&k), sent);
         cache.record_read(&k, &sent, Some(&context("3"))).unwrap();
-        assert_eq!(cache.marks(&k), [mark("3")]);
+        assert_eq!(cache.contexts(&k), [observed("3")]);
     }
 
     #[test]
     fn the_key_that_was_not_used_for_longest_is_forgotten() {
         let mut cache = ContextCache::new(2.try_into().unwrap());
         for key in ["a", "b"] {
-            cache.record_write(&name(key), None, mark("1"));
+            cache.record_write(&name(key), None, observed("1"));
         }
-        assert_eq!(cache.marks(&name("a")), [mark("1")]);
-        cache.record_write(&name("c"), None, mark("1"));
-        assert!(cache.marks(&name("b")).is_empty());
-        assert_eq!(cache.marks(&name("a")), [mark("1")]);
+        assert_eq!(cache.contexts(&name("a")), [observed("1")]);
+        cache.record_write(&name("c"), None, observed("1"));
+        assert!(cache.contexts(&name("b")).is_empty());
+        assert_eq!(cache.contexts(&name("a")), [observed("1")]);
         assert_eq!(cache.len(), 2);
     }
 
@@ -311,12 +311,12 @@ mod tests {
     fn what_was_seen_can_be_handed_on() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         for (key, text) in [("a", "1"), ("b", "2"), ("a", "3")] {
-            cache.record_write(&name(key), None, mark(text));
+            cache.record_write(&name(key), None, observed(text));
         }
         let mut other = ContextCache::new(10.try_into().unwrap());
         other.import(cache.export());
         for key in ["a", "b", "c"] {
-            assert_eq!(other.marks(&name(key)), cache.marks(&name(key)));
+            assert_eq!(other.contexts(&name(key)), cache.contexts(&name(key)));
         }
     }
 }

@@ -53,8 +53,8 @@ pub mod kind {
     pub const FEED: u16 = 11;
     /// [`Request::Restore`](crate::Request::Restore).
     pub const RESTORE: u16 = 12;
-    /// [`Request::Page`](crate::Request::Page).
-    pub const PAGE: u16 = 13;
+    /// [`Request::WriteBatch`](crate::Request::WriteBatch).
+    pub const WRITE_BATCH: u16 = 13;
     /// [`Request::Maintenance`](crate::Request::Maintenance).
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
@@ -91,8 +91,8 @@ pub mod kind {
     pub const UNCHANGED: u16 = 111;
     /// [`Response::Feed`](crate::Response::Feed).
     pub const FEED_REPLY: u16 = 112;
-    /// [`Response::Page`](crate::Response::Page).
-    pub const PAGE_WRITTEN: u16 = 113;
+    /// [`Response::WriteBatch`](crate::Response::WriteBatch).
+    pub const WRITE_BATCH_REPLY: u16 = 113;
     /// [`Response::Plan`](crate::Response::Plan).
     pub const PLAN_REPLY: u16 = 132;
     /// [`Response::Access`](crate::Response::Access).

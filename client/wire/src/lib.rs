@@ -48,7 +48,7 @@ pub mod limit;
 pub mod maintenance;
 pub mod name;
 pub mod op_id;
-mod page;
+mod write_batch;
 mod job_progress;
 pub mod query;
 pub mod request;
@@ -83,7 +83,7 @@ pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{OpIdParts, WriterPool};
-pub use page::{PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest};
+pub use write_batch::{BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest};
 pub use job_progress::{JobKind, JobProgress, NodeJob};
 pub use query::{QueryItem, QueryReply, QueryRequest, QueryRange, QuerySource};
 pub use request::{

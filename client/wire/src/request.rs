@@ -30,7 +30,7 @@ pub enum Request {
     /// or if it has a record and there is no context.
     Restore(WriteRequest),
     /// Create many keys in one operation.
-    Page(crate::PageRequest),
+    WriteBatch(crate::WriteBatchRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.

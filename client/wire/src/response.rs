@@ -59,7 +59,8 @@ pub enum Response {
     /// The result of a request about access.
     Access(Box<AccessReply>),
     /// The outcomes of a page of writes.
-    Page(crate::PageReply),
+    #[serde(rename = "Page")]
+    WriteBatch(crate::WriteBatchReply),
 }
 
 /// The result of a get.

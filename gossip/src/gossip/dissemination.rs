@@ -15,7 +15,7 @@ use rand::RngExt as _;
 use super::{Event, Gossip, Output, SYNC_RETRY_PROBES, MemberEntry};
 use crate::{
     member::{MemberState, MemberUpdate},
-    message::{MessageKind, Message, PAGE_MAX, UPDATES_MAX},
+    message::{MessageKind, Message, SYNC_UPDATES_MAX, UPDATES_MAX},
     time::Instant,
 };
 
@@ -131,7 +131,7 @@ impl Gossip {
     }
 
     /// Sends the next page of the membership table to a random neighbour that is not down.
-    pub(super) fn push_page(&mut self, now: Instant) {
+    pub(super) fn push_sync_range(&mut self, now: Instant) {
         let pause = if self.is_sync_acked {
             self.config.sync_interval
         } else {
@@ -144,18 +144,18 @@ impl Gossip {
         }
         let to = live[self.sync_rng.random_range(0..live.len())];
         let first = self.sync_cursor;
-        let (last, next) = self.page_end(first);
+        let (last, next) = self.sync_range_end(first);
         self.sync_cursor = next;
         self.is_sync_acked = false;
-        let page = self.members.range(first..=last);
-        let initialised = page.filter(|(_, row)| row.update.incarnation != 0);
+        let range = self.members.range(first..=last);
+        let initialised = range.filter(|(_, row)| row.update.incarnation != 0);
         let updates = initialised.map(|(_, row)| row.update).collect();
         self.send_with_updates(to, MessageKind::Push { first, last }, updates);
     }
 
     /// The last member of the page that begins at `first`, and the first member of the next page.
-    fn page_end(&self, first: NodeId) -> (NodeId, NodeId) {
-        let mut rest = self.members.range(first..).skip(PAGE_MAX - 1);
+    fn sync_range_end(&self, first: NodeId) -> (NodeId, NodeId) {
+        let mut rest = self.members.range(first..).skip(SYNC_UPDATES_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
         match (last, rest.next()) {
             (Some(last), Some((next, _))) => (last, *next),
@@ -173,7 +173,7 @@ impl Gossip {
                 Some(theirs) => row.supersedes(theirs),
                 None => row.incarnation != 0 && row.node != from,
             });
-            newer_updates.extend(newer.take(PAGE_MAX));
+            newer_updates.extend(newer.take(SYNC_UPDATES_MAX));
         }
         self.send_with_updates(from, MessageKind::Pull, newer_updates);
     }

@@ -9,7 +9,7 @@ pub(crate) mod dispatch;
 pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod indexes;
-pub(crate) mod page;
+pub(crate) mod write_batch;
 pub(crate) mod peer_requests;
 mod latency_probe;
 pub(crate) mod put;

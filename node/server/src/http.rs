@@ -23,7 +23,7 @@ mod feed;
 mod headers;
 mod load;
 mod openapi;
-mod page;
+mod dashboard;
 mod proxy;
 mod query;
 mod error;
@@ -98,7 +98,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route_layer(middleware::map_request(unused_input::reject_params))
         .route("/health/ready", get(health_ready))
         .route_layer(middleware::map_request(unused_input::reject_body));
-    page::routes(Router::new())
+    dashboard::routes(Router::new())
         .route("/v1/status", get(cluster::status))
         .route("/v1/nodes", get(cluster::nodes))
         .route("/v1/ring", get(cluster::ring))

@@ -6,7 +6,7 @@ mod checkpoint;
 mod export;
 mod feed;
 mod import;
-mod pager;
+mod write_batches;
 pub(super) mod progress;
 pub(super) mod record;
 mod retry;

@@ -17,7 +17,7 @@ use quorate_core::{
 };
 
 use crate::{
-    engine::{ScanBounds, CommitError, Engine, Page, Persist},
+    engine::{ScanBounds, CommitError, Engine, StorePage, Persist},
     memory::MemoryEngine,
     options::EngineKind,
     worker::{Durability, CommitWorker},
@@ -105,7 +105,7 @@ fn bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> ScanBou
     ScanBounds::new(bytes(start), bytes(end), items_max, bytes_max)
 }
 
-fn keys(page: &Page) -> Vec<&str> {
+fn keys(page: &StorePage) -> Vec<&str> {
     page.items
         .iter()
         .map(|(key, _)| std::str::from_utf8(key).unwrap())
@@ -140,7 +140,7 @@ fn tables_do_not_see_each_other(subject: &mut dyn EngineUnderTest) {
     assert_eq!(engine.get(Table::Meta, b"key"), Ok(None));
     assert_eq!(
         engine.scan(Table::Meta, &ScanBounds::whole_table()),
-        Ok(Page::default())
+        Ok(StorePage::default())
     );
     engine
         .commit(&[delete(Table::Meta, "key")], Persist::Now)
@@ -193,7 +193,7 @@ fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn EngineUnderTest) {
         bounds("a", "a", 9, 9),
         bounds("", "", 0, 9),
     ] {
-        assert_eq!(scan(empty), Page::default());
+        assert_eq!(scan(empty), StorePage::default());
     }
 }
 
@@ -210,7 +210,7 @@ fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn EngineUnderTest) 
     for _ in 0..2 {
         assert_eq!(subject.engine().get(Table::Objects, b"key"), Ok(None));
         let page = subject.engine().scan(Table::Objects, &ScanBounds::whole_table());
-        assert_eq!(page, Ok(Page::default()));
+        assert_eq!(page, Ok(StorePage::default()));
         subject.reopen();
     }
 }
@@ -290,8 +290,8 @@ impl Engine for FailingEngine<'_> {
         Ok(Some(bytes("b")))
     }
 
-    fn scan(&self, _: Table, _: &ScanBounds) -> Result<Page, Unreadable> {
-        Ok(Page::default())
+    fn scan(&self, _: Table, _: &ScanBounds) -> Result<StorePage, Unreadable> {
+        Ok(StorePage::default())
     }
 
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {

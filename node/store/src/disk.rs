@@ -40,8 +40,8 @@ use self::{
 pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
     directory::{DataDirectory, OpenError, corruption_report_path},
-    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine},
-    mark::{Mark, MarkContent},
+    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine},
+    commit_marker::{CommitMarker, MarkerContent},
     options::{DiskOptions, EngineKind},
 };
 
@@ -94,18 +94,18 @@ impl DiskEngine {
     fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let directory = DataDirectory::open(dir, options)?;
         let existed = directory.engine_path().exists();
-        let mark_path = directory.marker_path();
-        let mark_io = |error: io::Error| OpenError::io(&mark_path, &error);
-        if !mark_path.try_exists().map_err(mark_io)? {
+        let marker_path = directory.marker_path();
+        let marker_io = |error: io::Error| OpenError::io(&marker_path, &error);
+        if !marker_path.try_exists().map_err(marker_io)? {
             // An empty mark is unreadable, so the loss is still reported if this start fails.
             let created = if existed {
-                fs::write(&mark_path, "")
+                fs::write(&marker_path, "")
             } else {
-                Mark::create(&mark_path).map(drop)
+                CommitMarker::create(&marker_path).map(drop)
             };
-            created.and_then(|()| directory.sync()).map_err(mark_io)?;
+            created.and_then(|()| directory.sync()).map_err(marker_io)?;
         }
-        let (mut mark, content) = Mark::open(&mark_path).map_err(mark_io)?;
+        let (mut marker, content) = CommitMarker::open(&marker_path).map_err(marker_io)?;
         let started = open_engine(&directory, options, existed.then_some(content))?;
         // The engine may have created its directory.
         directory
@@ -113,22 +113,22 @@ impl DiskEngine {
             .map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
         let (reason, last) = match content {
-            MarkContent::Corrupt => (Some("its commit marker is unreadable".to_owned()), sequence),
-            MarkContent::Sequence(mark) if sequence < mark => (
+            MarkerContent::Corrupt => (Some("its commit marker is unreadable".to_owned()), sequence),
+            MarkerContent::Sequence(marker) if sequence < marker => (
                 Some(format!(
-                    "the engine is at commit {sequence}, but its commit marker is at {mark}"
+                    "the engine is at commit {sequence}, but its commit marker is at {marker}"
                 )),
-                mark,
+                marker,
             ),
-            MarkContent::Sequence(_) => (None, sequence),
+            MarkerContent::Sequence(_) => (None, sequence),
         };
         if reason.is_none() {
-            mark.write(sequence).map_err(mark_io)?;
+            marker.write(sequence).map_err(marker_io)?;
         } else {
-            mark.meta_hash = None;
+            marker.meta_hash = None;
         }
         let reader = DiskReader::new(started.adapter, directory.kind());
-        let writer = Writer::new(reader, mark, last, options, directory);
+        let writer = Writer::new(reader, marker, last, options, directory);
         let (engine, lost_writes) = Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
         let opened = OpenReport {
             sequence: engine.writer.lock().sequence,
@@ -231,7 +231,7 @@ impl Engine for DiskEngine {
         self.reader.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         self.reader.scan(table, bounds)
     }
 
@@ -259,16 +259,16 @@ impl Engine for DiskEngine {
     }
 }
 
-/// Opens or creates the engine. `mark` is `None` if the engine does not exist yet.
+/// Opens or creates the engine. `marker` is `None` if the engine does not exist yet.
 fn open_engine(
     directory: &DataDirectory,
     options: DiskOptions,
-    mark: Option<MarkContent>,
+    marker: Option<MarkerContent>,
 ) -> Result<OpenedEngine, OpenError> {
-    let was_used = mark.is_some_and(|mark| mark != MarkContent::Sequence(0));
-    let marker_sequence = match mark {
-        Some(MarkContent::Sequence(sequence)) => sequence,
-        Some(MarkContent::Corrupt) | None => 0,
+    let was_used = marker.is_some_and(|marker| marker != MarkerContent::Sequence(0));
+    let marker_sequence = match marker {
+        Some(MarkerContent::Sequence(sequence)) => sequence,
+        Some(MarkerContent::Corrupt) | None => 0,
     };
     let open = || match directory.kind() {
         EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),

@@ -17,7 +17,7 @@ pub trait Engine {
 
     /// Reads keys in order. A scan stops before the first damaged item; it fails only if
     /// the very first item is damaged.
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable>;
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable>;
 
     /// Applies all writes or none, in order.
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError>;
@@ -40,7 +40,7 @@ pub enum Persist {
 
 /// One page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct StorePage {
     /// Keys and values.
     pub items: Vec<(Bytes, Bytes)>,
     /// Whether the scanned range may have more items after the last one in this page.
@@ -79,11 +79,11 @@ pub(crate) fn load_page<V, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     load: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
-) -> Result<Page, E> {
+) -> Result<StorePage, E> {
     let (items, more) = fill_page(bounds, entries, load, |(key, value)| {
         key.len() + value.len()
     })?;
-    Ok(Page { items, more })
+    Ok(StorePage { items, more })
 }
 
 /// Returns ascending entries in the order of a scan.

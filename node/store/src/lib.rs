@@ -39,7 +39,7 @@ mod directory;
 pub mod disk;
 pub mod engine;
 mod fjall;
-mod mark;
+mod commit_marker;
 pub mod memory;
 mod options;
 mod fsync_probe;
@@ -52,7 +52,7 @@ pub use self::{
     commit_loop::run,
     directory::{FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
-    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine, TrimmedJournal},
+    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine, TrimmedJournal},
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},
     fsync_probe::fdatasync_probe,

@@ -23,7 +23,7 @@ use quorate_core::storage::{
 use rand::Rng;
 
 use crate::engine::{
-    self, ScanBounds, CommitError, Engine, LostWrites, OpenReport, Page, Persist, QuarantinedEngine,
+    self, ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine,
 };
 
 /// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
@@ -53,7 +53,7 @@ pub struct DiskImage {
     tables: [TableMap; Table::ALL.len()],
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
-    mark: u64,
+    commit_marker: u64,
     bytes: u64,
 }
 
@@ -148,9 +148,9 @@ impl MemoryEngine {
         self.earlier_gaps = self.gaps().collect();
         let mut opened = OpenReport::default();
         if std::mem::take(&mut self.faults.open_fails) {
-            let mark = self.image.mark;
+            let commit_marker = self.image.commit_marker;
             self.image = DiskImage {
-                mark,
+                commit_marker,
                 ..DiskImage::default()
             };
             opened.quarantined = Some(QuarantinedEngine {
@@ -158,19 +158,19 @@ impl MemoryEngine {
                 reason: "simulated damage".into(),
             });
         }
-        if self.image.sequence < self.image.mark {
+        if self.image.sequence < self.image.commit_marker {
             let sequence = self.image.sequence;
-            let mark = self.image.mark;
+            let commit_marker = self.image.commit_marker;
             let reason =
-                format!("the engine is at commit {sequence}, but its commit marker is at {mark}");
+                format!("the engine is at commit {sequence}, but its commit marker is at {commit_marker}");
             self.image.put(
                 Table::Meta,
                 Bytes::from_static(DATA_LOSS_KEY),
                 Bytes::from(reason),
             );
-            self.image.sequence = mark;
+            self.image.sequence = commit_marker;
         }
-        self.image.mark = self.image.sequence;
+        self.image.commit_marker = self.image.sequence;
         self.reset_process_state();
         opened.sequence = self.image.sequence;
         opened.lost_writes = self
@@ -380,7 +380,7 @@ impl MemoryEngine {
             self.undo.drain(..excess);
         }
         self.synced = self.undo.len();
-        self.image.mark = self.image.sequence;
+        self.image.commit_marker = self.image.sequence;
     }
 
     fn check_not_failed(&self) -> Result<(), CommitError> {
@@ -412,9 +412,9 @@ impl Engine for MemoryEngine {
         Ok(value.map(|value| self.image.with_chunks(table, key, value)))
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
-            return Ok(Page::default());
+            return Ok(StorePage::default());
         }
         let end = Some(bounds.end.clone()).filter(|end| !end.is_empty());
         let range = (

@@ -225,7 +225,7 @@ fn quic_rows() -> Vec<(Permission, Request)> {
         Request::Get(_) => [(Read, Request::Get(get))],
         Request::Put(_) => [(Write, Request::Put(write.clone()))],
         Request::Restore(_) => [(Admin, Request::Restore(write.clone()))],
-        Request::Page(_) => [(Write, page(&write, None)), (Admin, page(&write, Some(Box::default())))],
+        Request::WriteBatch(_) => [(Write, batch(&write, None)), (Admin, batch(&write, Some(Box::default())))],
         Request::Delete(_) => [(Write, Request::Delete(write))],
         Request::Keys(_) => [(Read, Request::Keys(keys))],
         Request::Query(_) => [(Read, Request::Query(items)), (Read, Request::Query(index))],
@@ -467,8 +467,8 @@ async fn each_credential_may_send_exactly_its_requests() {
     }
 }
 
-fn page(write: &WriteRequest, restore: Option<Box<quorate_wire::Restore>>) -> Request {
-    Request::Page(quorate_wire::PageRequest {
+fn batch(write: &WriteRequest, restore: Option<Box<quorate_wire::Restore>>) -> Request {
+    Request::WriteBatch(quorate_wire::WriteBatchRequest {
         bucket: write.bucket.clone(),
         writes: vec![WriteRequest {
             restore,

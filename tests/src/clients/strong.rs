@@ -577,7 +577,7 @@ impl World {
                 return Err(Violation::new("no phantom (P8)", self.now, detail));
             }
             Response::Unchanged
-            | Response::Page(_)
+            | Response::WriteBatch(_)
             | Response::Explained(_)
             | Response::Bucket(_)
             | Response::Buckets(_)

@@ -7,7 +7,7 @@
 //! twice.
 
 mod key_names;
-mod pages;
+mod write_batches;
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -376,7 +376,7 @@ impl Workload {
         let keys = if self.rng.chance(500_000) {
             self.options.hot_keys
         } else {
-            self.options.keys - self.options.paged_keys
+            self.options.keys - self.options.batch_keys
         };
         u32::try_from(self.rng.index(keys)).expect("a run has few keys")
     }
@@ -750,7 +750,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Keys(_)
         | Response::Query(_)
         | Response::Unchanged
-        | Response::Page(_)
+        | Response::WriteBatch(_)
         | Response::Feed(_)
         | Response::Explained(_)
         | Response::Bucket(_)

@@ -149,7 +149,7 @@ fn draw_workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
         ttl_max_ms: 10_000,
         sessions: 0,
         batch_max: 0,
-        paged_keys: 0,
+        batch_keys: 0,
         cancelled: 0,
         sibling_floods: 0,
     }

@@ -134,9 +134,9 @@ impl Options {
     }
 
     /// In half of the runs, clients create up to half of the keys with pages of writes.
-    pub(super) fn with_write_pages(mut self) -> Self {
+    pub(super) fn with_write_batches(mut self) -> Self {
         if Rng::new(self.seed, 0x0c79).chance(500_000) {
-            self.workload.paged_keys =
+            self.workload.batch_keys =
                 self.workload.keys.saturating_sub(self.workload.hot_keys) / 2;
         }
         self

@@ -29,7 +29,7 @@ use quorate_wire::Response;
 use crate::{
     clients::{
         history::{OpIndex, OpStatus, index_of},
-        pages,
+        write_batches,
         workload::{Attempt, Call},
     },
     options::DirFaults,
@@ -220,7 +220,7 @@ impl World {
         self.health.record_config(node, config, self.now);
         self.check_ring(config);
         self.crash_during_quarantine(node, config);
-        self.maybe_write_page(pages::CHANCE_PER_RING_CHANGE);
+        self.maybe_write_batch(write_batches::CHANCE_PER_RING_CHANGE);
     }
 
     /// Checks a message that a node sends, and then puts it on the network.

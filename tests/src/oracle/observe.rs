@@ -15,7 +15,7 @@ use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::event::{Event as NodeEvent, Mark},
+    effect::event::{Event as NodeEvent, CoveragePoint},
     model::versions::{ContextKey, Dot, OpId, SEEN_OPS_MAX},
     storage::{
         Table,
@@ -87,9 +87,9 @@ impl World {
                 false
             }
             NodeEvent::Covered(mark) => {
-                self.counters.compactions += u64::from(*mark == Mark::CounterCompactionAgreed);
-                self.queries.leaf_walks += u64::from(*mark == Mark::WideLeafCompared);
-                if *mark == Mark::TransferCursorStored {
+                self.counters.compactions += u64::from(*mark == CoveragePoint::CounterCompactionAgreed);
+                self.queries.leaf_walks += u64::from(*mark == CoveragePoint::WideLeafCompared);
+                if *mark == CoveragePoint::TransferCursorStored {
                     self.interrupt_transfer(node);
                 }
                 false
@@ -234,7 +234,7 @@ impl World {
             return;
         };
         self.message_oracle.record_applied(node, index);
-        self.pages.applied.push(index);
+        self.batch_writers.applied.push(index);
         self.record_expiry_window(index);
         let number = self.history.op(index).key;
         let is_owner = self.layout.owners[index_of(number)].contains(&node);

@@ -191,7 +191,7 @@ impl World {
         let (writes, is_direct) = if let Input::Request(attempt) = input {
             if let Request::Put(write) | Request::Delete(write) = &attempt.request {
                 (std::slice::from_ref(write), true)
-            } else if let Request::Page(page) = &attempt.request {
+            } else if let Request::WriteBatch(page) = &attempt.request {
                 (&page.writes[..], false)
             } else {
                 return;

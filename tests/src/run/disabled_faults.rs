@@ -58,7 +58,7 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     }),
     ("huge", |o| o.workload.huge_values = 0),
     ("batches", |o| o.workload.batch_max = 0),
-    ("write_pages", |o| o.workload.paged_keys = 0),
+    ("write_pages", |o| o.workload.batch_keys = 0),
     ("crowds", |o| o.workload.sibling_floods = 0),
     ("forged", |o| o.workload.forged_contexts = 0),
     ("hasty", |o| o.workload.short_timeouts = 0),

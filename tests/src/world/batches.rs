@@ -12,7 +12,7 @@ use quorate_core::message::{
 };
 
 use crate::{
-    clients::{pages, workload::Attempt},
+    clients::{write_batches, workload::Attempt},
     world::{Event, Payload, World, codec::MUST_ROUND_TRIP, rng::Rng, trace::approx_bytes},
 };
 
@@ -49,7 +49,7 @@ impl Batches {
 impl World {
     /// Begins one random operation or a batch of them, and returns how many.
     pub(super) fn begin_operations(&mut self) -> usize {
-        self.maybe_write_page(pages::CHANCE_PER_OP);
+        self.maybe_write_batch(write_batches::CHANCE_PER_OP);
         let most = self.options.workload.batch_max;
         if most == 0 || !self.batches.rng.chance(BATCH_CHANCE) {
             self.start_operation();

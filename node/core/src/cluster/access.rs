@@ -88,8 +88,8 @@ impl<'a> Right<'a> {
     pub fn of(request: &'a Request) -> Self {
         match request {
             Request::Put(write) | Request::Delete(write) => Self::write(&write.bucket),
-            Request::Page(page) if page.has_restores() => Self::ADMIN,
-            Request::Page(page) => Self::write(&page.bucket),
+            Request::WriteBatch(page) if page.has_restores() => Self::ADMIN,
+            Request::WriteBatch(page) => Self::write(&page.bucket),
             Request::Get(get) => Self::read(&get.bucket),
             Request::Keys(keys) => Self::read(&keys.bucket),
             Request::Query(query) => Self::read(&query.bucket),
@@ -256,7 +256,7 @@ impl AccessTable {
             | Response::Keys(_)
             | Response::Query(_)
             | Response::Unchanged
-            | Response::Page(_)
+            | Response::WriteBatch(_)
             | Response::Feed(_)
             | Response::Explained(_)
             | Response::Bucket(_)

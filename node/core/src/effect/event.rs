@@ -259,13 +259,13 @@ pub enum Event {
     /// The node is ready to serve requests.
     Ready,
     /// The node has taken a rare path. Only tests look at this event.
-    Covered(Mark),
+    Covered(CoveragePoint),
 }
 
 /// A rare code path that no other event reveals. A test scenario asserts that the mark was reported, so
 /// the scenario fails if it no longer reaches the path that it was written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum CoveragePoint {
     /// A request sent under a newer cluster configuration waits until this node has adopted that one.
     RequestPostponed,
     /// A page of a transfer has more records than the node merges at a time.

@@ -118,7 +118,7 @@ pub(crate) struct HandoffResult {
     /// In the order of the page's records.
     pub(crate) outcomes: Vec<HandoffOutcome>,
     /// When the governor allows the next page.
-    pub(crate) next_page: Instant,
+    pub(crate) next_batch_at: Instant,
 }
 
 /// How the handoff of one record has ended.

@@ -44,7 +44,7 @@ use crate::{
     runtime::{
         context::Cx,
         scatter_gather::Gather,
-        governor::{PageWork, SHARE_ALL},
+        governor::{TransferStep, SHARE_ALL},
         operation::{Flow, Input, Operation, Reply},
         resend::ResendTimer,
     },
@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// A page takes no further record once it has this many bytes.
-pub(crate) const PAGE_BYTES: usize = 256 << 10;
+pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// How long a step of the handoff of hints may take. The hints for other nodes may wait meanwhile.
 const HINT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a step of another handoff may take. A failure costs one more scan of the store.
@@ -272,11 +272,11 @@ impl HandoffOp {
             }
         }
         if self.hint_for.is_none() {
-            let page = self
+            let batch = self
                 .copies
                 .iter()
                 .map(|copy| (&copy.snapshot, &copy.recipients[..]));
-            self.comparison.begin(cx, page);
+            self.comparison.begin(cx, batch);
         }
         self.begin_step(cx, HandoffStep::Comparing);
     }
@@ -293,13 +293,13 @@ impl HandoffOp {
     }
 
     fn send(&mut self, cx: &mut Cx<'_>) {
-        let mut pages: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
+        let mut batches: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
-                pages.entry(*node).or_default().push(copy.snapshot.clone());
+                batches.entry(*node).or_default().push(copy.snapshot.clone());
             }
         }
-        for (node, records) in pages {
+        for (node, records) in batches {
             self.receipts.call(cx, node, Handoff { records });
         }
         self.receipts
@@ -411,7 +411,7 @@ impl HandoffOp {
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let work = PageWork {
+        let work = TransferStep {
             records: self.copies.len(),
             bytes: self.copies.iter().map(|copy| copy.snapshot.record.len()).sum(),
             started_at: self.started_at,
@@ -424,7 +424,7 @@ impl HandoffOp {
         });
         let end = HandoffResult {
             outcomes: outcomes.collect(),
-            next_page: cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work),
+            next_batch_at: cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work),
         };
         cx.out.emit(InternalEvent::HandoffEnded(self.handle, end));
         Flow::Finished

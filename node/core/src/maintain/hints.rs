@@ -43,9 +43,9 @@ use crate::{
 };
 
 /// Maximum number of pages on their way to all replicas.
-const PAGES_MAX: usize = 8;
+const BATCHES_MAX: usize = 8;
 /// The least time between two pages. Other inputs get the node's lock meanwhile.
-const PAGE_INTERVAL: Duration = Duration::from_millis(1);
+const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How many hints that must wait are examined to fill a page: for all replicas, and at least for each.
 const EXAMINED_MAX: usize = 1_024;
 const EXAMINED_MIN: usize = 64;
@@ -67,7 +67,7 @@ pub(crate) struct HintedHandoff {
     /// The store key at which the next page of stored hints begins.
     next_scan_key: Bytes,
     destinations: LiteMap<NodeId, Destination>,
-    pages: BTreeMap<OpHandle, NodeId>,
+    batches: BTreeMap<OpHandle, NodeId>,
     /// The replica that has got the last page.
     last_owner: Option<NodeId>,
     paused_until: Instant,
@@ -94,13 +94,13 @@ impl HintedHandoff {
         }
         if now < self.paused_until {
             self.next_tick = self.next_tick.min(self.paused_until);
-        } else if self.pages.len() < PAGES_MAX {
-            self.start_next_page(cx, hinted.into_iter().collect());
+        } else if self.batches.len() < BATCHES_MAX {
+            self.start_next_batch(cx, hinted.into_iter().collect());
         }
     }
 
     /// Starts a page for the next of these replicas that can take one.
-    fn start_next_page(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
+    fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
         let now = cx.now.mono;
         let skips_max = (EXAMINED_MAX / owners.len().max(1)).max(EXAMINED_MIN);
         let served = owners.partition_point(|owner| Some(*owner) <= self.last_owner);
@@ -111,8 +111,8 @@ impl HintedHandoff {
                 .entry(owner)
                 .or_insert_with(|| Destination::new(now));
             destination.update_rate(now);
-            let pages = self.pages.values().filter(|other| **other == owner).count();
-            if !destination.can_start_page(now, pages) {
+            let batches = self.batches.values().filter(|other| **other == owner).count();
+            if !destination.can_start_batch(now, batches) {
                 continue;
             }
             let keys = destination.choose_next_hints(cx, owner, skips_max);
@@ -120,18 +120,18 @@ impl HintedHandoff {
                 destination.idle_until = now + TICK;
                 continue;
             }
-            self.pages
+            self.batches
                 .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
-            assert!(self.pages.len() <= PAGES_MAX, "pages in flight are bounded");
+            assert!(self.batches.len() <= BATCHES_MAX, "pages in flight are bounded");
             self.last_owner = Some(owner);
-            self.next_tick = now + PAGE_INTERVAL;
+            self.next_tick = now + BATCH_INTERVAL;
             return;
         }
     }
 
     /// Handles the end of a handoff, if it was one of hints, and schedules the next.
     pub(crate) fn on_handoff_ended(&mut self, cx: &mut Cx<'_>, handle: OpHandle, end: &HandoffResult) {
-        let Some(owner) = self.pages.remove(&handle) else {
+        let Some(owner) = self.batches.remove(&handle) else {
             return;
         };
         let now = cx.now.mono;
@@ -139,7 +139,7 @@ impl HintedHandoff {
             .destinations
             .entry(owner)
             .or_insert_with(|| Destination::new(now));
-        destination.window.record_page(&end.outcomes);
+        destination.window.record_batch(&end.outcomes);
         if end.outcomes.contains(&HandoffOutcome::Delivered) {
             destination.backoff.reset();
             destination.last_error.clear();
@@ -165,7 +165,7 @@ impl HintedHandoff {
                 }
             }
         }
-        self.paused_until = self.paused_until.max(end.next_page);
+        self.paused_until = self.paused_until.max(end.next_batch_at);
         self.next_tick = self.next_tick.min(self.paused_until);
     }
 
@@ -174,7 +174,7 @@ impl HintedHandoff {
             is_scanning: false,
             next_scan_key: Bytes::from_static(&[0]),
             destinations: LiteMap::new(),
-            pages: BTreeMap::new(),
+            batches: BTreeMap::new(),
             last_owner: None,
             paused_until: now,
             next_tick: now,
@@ -319,10 +319,10 @@ impl Destination {
         }
     }
 
-    /// True if another page may start, while `pages` are on their way.
-    fn can_start_page(&self, now: Instant, pages: usize) -> bool {
+    /// True if another page may start, while `batches` are on their way.
+    fn can_start_batch(&self, now: Instant, batches: usize) -> bool {
         // A new round through the hints would choose those again that are on their way.
-        let has_capacity = pages == 0 || (self.last_key.is_some() && pages < self.window.pages_max());
+        let has_capacity = batches == 0 || (self.last_key.is_some() && batches < self.window.batches_max());
         has_capacity && self.idle_until <= now && self.backoff.is_due(now)
     }
 
@@ -342,7 +342,7 @@ impl Destination {
         for (examined, (record_key, size)) in
             index.keys_after(owner, last.clone().as_ref()).enumerate()
         {
-            let is_full = chosen.len() == records_max || bytes >= handoff::PAGE_BYTES;
+            let is_full = chosen.len() == records_max || bytes >= handoff::BATCH_BYTES;
             if is_full || examined - chosen.len() == skips_max {
                 self.last_key = last;
                 return chosen;

@@ -17,7 +17,7 @@ use crate::{
     node::components::Components,
     replica::{Caller, JobResult, Location, RecordChange},
     runtime::context::SharedState,
-    serve::{page, peer_requests, put, range::server::RangeServer, strong},
+    serve::{write_batch, peer_requests, put, range::server::RangeServer, strong},
     storage::{
         Command,
         gap::{GapChange, RecordLoss},
@@ -208,7 +208,7 @@ impl Components {
                 self.rebalance.restart_moves(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::forget_local_acks(operations, shared.cluster.me);
-                page::abandon_all(&mut shared.cx(), operations);
+                write_batch::abandon_all(&mut shared.cx(), operations);
             }
             InternalEvent::ClearLossMarker(loss, mut batch) => {
                 self.derived_tables().invalidate_on_disk(loss, &mut batch);

@@ -24,7 +24,7 @@ use crate::{
     serve::{
         admin::maintenance::transfer_share,
         dispatch::begin_forwarded,
-        page::absence_check,
+        write_batch::absence_check,
         peer_requests,
         range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
         strong,

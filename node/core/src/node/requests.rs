@@ -80,7 +80,7 @@ impl Components {
             | Request::Put(_)
             | Request::Delete(_)
             | Request::Restore(_)
-            | Request::Page(_)
+            | Request::WriteBatch(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)

@@ -56,7 +56,7 @@ const COST_PER_KIB: Duration = Duration::from_micros(6);
 
 /// A page that a rebuild, a ring change or hinted handoff has moved.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PageWork {
+pub(crate) struct TransferStep {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
     /// When the work on the page began. The time since then counts towards the pause.
@@ -123,7 +123,7 @@ pub(crate) struct Governor {
     /// The least share of rebuilds, ring changes and hints.
     pub(crate) transfer_share: TransferShare,
     /// The pages moved so far have used up their share of the time until then.
-    next_page: Instant,
+    next_transfer_at: Instant,
     /// The round trip to the farthest member.
     round_trip_max: Duration,
     latencies: [RequestLatency; 4],
@@ -145,7 +145,7 @@ impl Default for Governor {
         Self {
             share: SHARE_ALL,
             transfer_share: TransferShare::default(),
-            next_page: Instant::START,
+            next_transfer_at: Instant::START,
             round_trip_max: Duration::ZERO,
             latencies: std::array::from_fn(|_| RequestLatency::new()),
             window_end: None,
@@ -242,14 +242,14 @@ impl Governor {
 
     /// Returns how long a rebuild, a ring change or hinted handoff must pause after a page. All their pages
     /// have one budget, however many move at once.
-    pub(crate) fn pause_after_page(&mut self, now: Instant, page: PageWork) -> Duration {
+    pub(crate) fn pause_after_transfer(&mut self, now: Instant, step: TransferStep) -> Duration {
         let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let cost = COST_PER_RECORD * times(page.records) + COST_PER_KIB * times(page.bytes >> 10);
+        let cost = COST_PER_RECORD * times(step.records) + COST_PER_KIB * times(step.bytes >> 10);
         self.count_step(BackgroundJob::Transfer, cost);
         self.job_ran_in_window = true;
         let share = self
             .share
-            .min(page.peer_share)
+            .min(step.peer_share)
             .max(self.transfer_share.thousandths());
         if share >= SHARE_ALL || cost.is_zero() {
             return Duration::ZERO;
@@ -257,12 +257,12 @@ impl Governor {
         // The pauses for measurements must not come out of the share. They begin a window early, and may
         // end a window late.
         let period = cost * SHARE_ALL / share * (CYCLE_WINDOWS - PAUSED_WINDOWS - 2) / CYCLE_WINDOWS;
-        self.next_page = self.next_page.max(page.started_at) + period;
-        if self.next_page <= now {
+        self.next_transfer_at = self.next_transfer_at.max(step.started_at) + period;
+        if self.next_transfer_at <= now {
             // The job gets less than its share as it is.
             return Duration::ZERO;
         }
-        self.next_page.since(now).max(self.measurement_pause())
+        self.next_transfer_at.since(now).max(self.measurement_pause())
     }
 
     fn count_step(&mut self, work: BackgroundJob, step: Duration) {
@@ -301,8 +301,8 @@ mod tests {
         Instant::START + Duration::from_millis(ms)
     }
 
-    /// Returns the percentage of a minute for which an overloaded node moves pages, if each takes `page_ms`.
-    fn percent_for_pages(percent: u8, page_ms: u64) -> u128 {
+    /// Returns the percentage of a minute for which an overloaded node moves pages, if each takes `step_ms`.
+    fn transfer_time_percent(percent: u8, step_ms: u64) -> u128 {
         let mut governor = Governor {
             share: SHARE_MIN,
             ..Governor::default()
@@ -311,14 +311,14 @@ mod tests {
         let mut started_at = after(0);
         for now in (0..60_000).map(after) {
             governor.tick(now, 100, 100);
-            if started_at + Duration::from_millis(page_ms) <= now {
-                let page = PageWork {
+            if started_at + Duration::from_millis(step_ms) <= now {
+                let step = TransferStep {
                     records: 1_000,
                     bytes: 0,
                     started_at,
                     peer_share: SHARE_MIN,
                 };
-                started_at = now + governor.pause_after_page(now, page);
+                started_at = now + governor.pause_after_transfer(now, step);
             }
         }
         governor.time_spent_by_job()[BackgroundJob::Transfer as usize]
@@ -329,8 +329,8 @@ mod tests {
 
     #[test]
     fn pages_get_the_transfer_share_under_any_load_also_if_they_wait_in_queues() {
-        for (percent, page_ms) in [(25, 6), (25, 16), (25, 23), (60, 6), (5, 6), (100, 6)] {
-            let got = percent_for_pages(percent, page_ms);
+        for (percent, step_ms) in [(25, 6), (25, 16), (25, 23), (60, 6), (5, 6), (100, 6)] {
+            let got = transfer_time_percent(percent, step_ms);
             let least = u128::from(percent);
             assert!((least..least + 10).contains(&got), "{got} % of {percent} %");
         }
@@ -338,14 +338,14 @@ mod tests {
 
     #[test]
     fn pages_do_not_pause_at_rest() {
-        let page = PageWork {
+        let step = TransferStep {
             records: 100_000,
             bytes: 1 << 30,
             started_at: after(0),
             peer_share: SHARE_ALL,
         };
         assert_eq!(
-            Governor::default().pause_after_page(after(0), page),
+            Governor::default().pause_after_transfer(after(0), step),
             Duration::ZERO
         );
     }
@@ -506,13 +506,13 @@ mod tests {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
         let mut pause = |ms, peer_share| {
-            let page = PageWork {
+            let step = TransferStep {
                 records: 1_000,
                 bytes: 0,
                 started_at: after(ms),
                 peer_share,
             };
-            governor.pause_after_page(after(ms), page).as_millis()
+            governor.pause_after_transfer(after(ms), step).as_millis()
         };
         assert_eq!(pause(0, SHARE_ALL), 0);
         assert_eq!(pause(100, SHARE_ALL / 2), 9);

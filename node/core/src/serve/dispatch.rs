@@ -21,7 +21,7 @@ use crate::{
     serve::{
         admin::{explain::ExplainOp, maintenance, status},
         feed::{page::FeedOp, wait::WaitOp},
-        get, page,
+        get, write_batch,
         put::{
             self, Coordinator, CoordinatorRole,
             forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
@@ -92,7 +92,7 @@ fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
                 .min(VALUE_BYTES_MAX),
             "; nothing was applied",
         ),
-        Request::Page(page) => (page.bytes(), "; nothing was applied"),
+        Request::WriteBatch(page) => (page.bytes(), "; nothing was applied"),
         Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             (0, "; nothing was changed")
         }
@@ -116,7 +116,7 @@ const fn is_data_request(request: &Request) -> bool {
             | Request::Put(_)
             | Request::Delete(_)
             | Request::Restore(_)
-            | Request::Page(_)
+            | Request::WriteBatch(_)
             | Request::Keys(_)
             | Request::Query(_)
             | Request::Wait(_)
@@ -154,8 +154,8 @@ pub(crate) fn dispatch_request(
         Request::Put(write) => client_write(write, WriteSource::Put),
         Request::Delete(write) => client_write(write, WriteSource::Delete),
         Request::Restore(write) => client_write(write, WriteSource::Restore),
-        Request::Page(request) => {
-            page::begin(cx, operations, origin, principal, request);
+        Request::WriteBatch(request) => {
+            write_batch::begin(cx, operations, origin, principal, request);
             Ok(())
         }
         Request::Keys(request) => {

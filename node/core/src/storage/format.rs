@@ -185,7 +185,7 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
             None => {}
         }
     }
-    if state_with_op_page(record.version_set.mode()).is_none() {
+    if state_with_op_segment(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
         recent.reuse_buffer(bytes.slice(next_chunk..));
     }
@@ -216,15 +216,15 @@ fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let count = siblings.len();
     let stored = siblings.filter(|_| !version_set.rules().computes_version());
     let values = stored.filter_map(|(_, sibling)| sibling.value.as_ref());
-    let page = match state_with_op_page(version_set.mode()) {
-        Some(state) => strong::encode_op_page(state),
+    let segment = match state_with_op_segment(version_set.mode()) {
+        Some(state) => strong::encode_op_segment(state),
         None => version_set.recent_ops().parts().0.clone(),
     };
     let large = values
         .filter(|value| is_stored_as_chunk(value, count))
         .cloned();
     large
-        .chain(Some(page).filter(|page| !page.is_empty()))
+        .chain(Some(segment).filter(|segment| !segment.is_empty()))
         .collect()
 }
 
@@ -308,9 +308,9 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     } else {
         6
     };
-    let (page, tail) = version_set.recent_ops().parts();
-    let page = if page.is_empty() { 0 } else { page.len() + 16 };
-    let recent = page + tail.len() * RECENT_OP_BYTES + 8 + horizon;
+    let (segment, tail) = version_set.recent_ops().parts();
+    let segment = if segment.is_empty() { 0 } else { segment.len() + 16 };
+    let recent = segment + tail.len() * RECENT_OP_BYTES + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
@@ -321,7 +321,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
 }
 
 /// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
-fn state_with_op_page(mode: &ModeState) -> Option<&StrongState> {
+fn state_with_op_segment(mode: &ModeState) -> Option<&StrongState> {
     match mode {
         ModeState::Siblings
         | ModeState::Lww { .. }
@@ -360,7 +360,7 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 
 fn read_mode(
     reader: &mut Reader<'_>,
     code: u8,
-    page: &mut Bytes,
+    segment: &mut Bytes,
     record: &Bytes,
     vector: &VersionVector,
 ) -> Result<ModeState, Malformed> {
@@ -370,7 +370,7 @@ fn read_mode(
         MODE_LWW => ModeState::Lww { timestamp: timestamp()? },
         MODE_STRONG => ModeState::Strong {
             round: timestamp()?,
-            state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
+            state: Box::new(strong::read_strong(reader, &std::mem::take(segment))?),
         },
         MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),
         MODE_DOCUMENT | MODE_PARTIAL_DOCUMENT => {
@@ -506,7 +506,7 @@ pub fn decode_with_base(
     let mut reader = Reader::new(&bytes[layout.body]);
     let vector = reader.version_vector()?;
     let siblings = read_siblings(&mut reader, &vector, bytes, &mut chunks)?;
-    let mut page = chunks.next().unwrap_or_default();
+    let mut segment = chunks.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
     let horizon_ms = match flags & FLAG_DEDUP_HORIZON {
         0 => 0,
@@ -514,7 +514,7 @@ pub fn decode_with_base(
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
-    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut page, bytes, &vector)?;
+    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut segment, bytes, &vector)?;
     let has_vote = flags & FLAG_VOTE != 0;
     let vote = has_vote
         .then(|| strong::read_vote(&mut reader))
@@ -528,7 +528,7 @@ pub fn decode_with_base(
     };
     reader.expect_end()?;
     let recent =
-        RecentOps::from_parts(page, tail, horizon_ms).filter(|_| chunks.next().is_none());
+        RecentOps::from_parts(segment, tail, horizon_ms).filter(|_| chunks.next().is_none());
     let version_set = recent
         .and_then(|recent| VersionSet::from_parts(mode, siblings, vector, recent))
         .ok_or(Malformed)?;

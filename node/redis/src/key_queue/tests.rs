@@ -45,7 +45,7 @@ impl FakeStrongKey {
             | Request::Wait(_)
             | Request::Feed(_)
             | Request::Restore(_)
-            | Request::Page(_)
+            | Request::WriteBatch(_)
             | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring

@@ -15,7 +15,7 @@ use std::{
 use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
 use quorate_store::{
-    self, ScanBounds, CommitError, DiskEngine, DiskReader, Durability, Engine, Page, Persist, CommitWorker,
+    self, ScanBounds, CommitError, DiskEngine, DiskReader, Durability, Engine, StorePage, Persist, CommitWorker,
 };
 use tokio::sync::mpsc;
 
@@ -151,7 +151,7 @@ impl Engine for TimedEngine {
         self.engine.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         self.engine.scan(table, bounds)
     }
 

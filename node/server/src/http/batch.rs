@@ -394,7 +394,7 @@ impl<'a> BatchResult<'a> {
             other @ (quorate_wire::Response::Keys(_)
             | quorate_wire::Response::Query(_)
             | quorate_wire::Response::Unchanged
-            | quorate_wire::Response::Page(_)
+            | quorate_wire::Response::WriteBatch(_)
             | quorate_wire::Response::Feed(_)
             | quorate_wire::Response::Explained(_)
             | quorate_wire::Response::Bucket(_)

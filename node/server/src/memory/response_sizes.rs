@@ -37,7 +37,7 @@ impl BucketSlot {
         let bucket = match request {
             Request::Get(get) => &get.bucket,
             Request::Put(write) | Request::Delete(write) | Request::Restore(write) => &write.bucket,
-            Request::Page(page) => &page.bucket,
+            Request::WriteBatch(page) => &page.bucket,
             Request::Keys(keys) => &keys.bucket,
             Request::Query(query) => &query.bucket,
             Request::Wait(_)
@@ -94,7 +94,7 @@ impl ResponseSizes {
         }
         let is_write = matches!(
             request,
-            Request::Put(_) | Request::Delete(_) | Request::Restore(_) | Request::Page(_)
+            Request::Put(_) | Request::Delete(_) | Request::Restore(_) | Request::WriteBatch(_)
         );
         let means = if is_write { &self.writes } else { &self.reads };
         means[slot].load(Ordering::Relaxed)

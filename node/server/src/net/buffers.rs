@@ -173,7 +173,7 @@ pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             &mut write.timeout_ms
         }
-        Request::Page(page) => &mut page.timeout_ms,
+        Request::WriteBatch(page) => &mut page.timeout_ms,
         Request::Keys(keys) => &mut keys.timeout_ms,
         Request::Query(query) => &mut query.timeout_ms,
         Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,

@@ -104,8 +104,8 @@ fn describe(request: &Request) -> String {
             }
             action => format!("{action:?}"),
         },
-        Request::Page(page) if page.has_restores() => "restore".to_owned(),
-        Request::Put(_) | Request::Page(_) => "put".to_owned(),
+        Request::WriteBatch(page) if page.has_restores() => "restore".to_owned(),
+        Request::Put(_) | Request::WriteBatch(_) => "put".to_owned(),
         Request::Delete(_) => "delete".to_owned(),
         Request::Restore(_) => "restore".to_owned(),
         Request::Get(_)
@@ -159,7 +159,7 @@ impl AuditEntry {
         );
         // So would a restore, which sends a request for each key.
         let is_frequent =
-            is_monitoring || matches!(request, Request::Restore(_) | Request::Page(_));
+            is_monitoring || matches!(request, Request::Restore(_) | Request::WriteBatch(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
             let mut entry = Box::new(Self::begin(principal, describe(request)));
             if let Request::Access(request) = request

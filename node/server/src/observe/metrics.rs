@@ -85,7 +85,7 @@ fn outcome_index(response: &Response) -> usize {
         | Response::Keys(_)
         | Response::Query(_)
         | Response::Unchanged
-        | Response::Page(_)
+        | Response::WriteBatch(_)
         | Response::Feed(_)
         | Response::Explained(_)
         | Response::Bucket(_)

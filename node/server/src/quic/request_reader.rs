@@ -110,7 +110,7 @@ impl RequestReader {
         let mut read = 0;
         for frame in frames.iter() {
             count += 1;
-            if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::PAGE) {
+            if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::WRITE_BATCH) {
                 written += frame.body.len();
             }
             if frame.kind != kind::CANCEL

@@ -18,7 +18,7 @@ use super::{
     session::RedisSession,
 };
 
-const PAGE: u32 = 1_000;
+const PAGE_ITEMS: u32 = 1_000;
 /// The most bytes of members and values in the reply to a command that reads a whole collection.
 const COLLECTION_BYTES_MAX: usize = 16 << 20;
 
@@ -97,7 +97,7 @@ impl RedisSession {
         key: &Bytes,
         args: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let pages = |prefix| self.item_pages(database, key, prefix, PAGE);
+        let pages = |prefix| self.item_pages(database, key, prefix, PAGE_ITEMS);
         let SortedSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
@@ -196,7 +196,7 @@ impl RedisSession {
     }
 
     async fn delete_collection(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
-        let mut pages = self.item_pages(database, key, b"", PAGE);
+        let mut pages = self.item_pages(database, key, b"", PAGE_ITEMS);
         let mut has_deleted = false;
         let error = loop {
             let items = match pages.next().await {
@@ -230,8 +230,8 @@ impl RedisSession {
     ) -> Result<Reply, Reply> {
         let options = ScanOptions::parse(args)?;
         pages.request.limit = u32::try_from(options.count)
-            .unwrap_or(PAGE)
-            .clamp(PAGE / 10, PAGE);
+            .unwrap_or(PAGE_ITEMS)
+            .clamp(PAGE_ITEMS / 10, PAGE_ITEMS);
         if options.cursor != 0 {
             pages.request.cursor = self
                 .frontend

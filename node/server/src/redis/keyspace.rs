@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The maximum number of keys in one page of a listing.
-const PAGE: u32 = 1_000;
+const PAGE_KEYS_MAX: u32 = 1_000;
 /// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
 const PAGE_KEYS_MIN: u32 = 100;
 
@@ -141,7 +141,7 @@ impl RedisSession {
         limit: u32,
     ) -> Result<ScanPage, Reply> {
         self.check_may_continue()?;
-        let limit = limit.clamp(PAGE_KEYS_MIN, PAGE);
+        let limit = limit.clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
         let expected = reserve_with_timeout(
             &self.frontend.page_pool.user_share(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
@@ -234,7 +234,7 @@ impl RedisSession {
         let reserved = timeout(MEMORY_WAIT, pool.reserve(0)).await;
         let mut lease = reserved.unwrap_or_else(|_| pool.charge(0));
         loop {
-            let page = self.list_key_page(database, from, PAGE).await?;
+            let page = self.list_key_page(database, from, PAGE_KEYS_MAX).await?;
             let keys = self.filter_by_glob(page.keys, pattern.clone()).await;
             let bytes = argv_bytes(&keys) + keys.len() * size_of::<Reply>();
             self.frontend.check_reply_size(lease.bytes() + bytes)?;
@@ -258,7 +258,7 @@ impl RedisSession {
         let mut count = 0;
         let mut from = 0;
         loop {
-            let page = self.list_key_page(database, from, PAGE).await?;
+            let page = self.list_key_page(database, from, PAGE_KEYS_MAX).await?;
             count += page.keys.len();
             from = page.next_token;
             if from == 0 {
@@ -312,7 +312,7 @@ impl RedisSession {
             } else if is_option(name, "count") {
                 let count = parse_u64(value).filter(|count| *count != 0);
                 let invalid = || Reply::error("value is not an integer or out of range");
-                limit = u32::try_from(count.ok_or_else(invalid)?).unwrap_or(PAGE);
+                limit = u32::try_from(count.ok_or_else(invalid)?).unwrap_or(PAGE_KEYS_MAX);
             } else if is_option(name, "type") {
                 kind = Some(value.to_ascii_lowercase());
             } else {
@@ -381,7 +381,7 @@ impl RedisSession {
             // Keep fetching pages: a page can be empty although keys follow, if other buckets have
             // many records.
             loop {
-                let page = self.list_key_page(database, from, PAGE).await?;
+                let page = self.list_key_page(database, from, PAGE_KEYS_MAX).await?;
                 let any = usize::try_from(random_token % page.keys.len().max(1) as u64).unwrap_or(0);
                 match (page.keys.get(any), page.next_token) {
                     (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
@@ -409,7 +409,7 @@ impl RedisSession {
         let mut replies = Vec::new();
         let mut from = 0;
         loop {
-            match self.list_key_page(database, from, PAGE).await {
+            match self.list_key_page(database, from, PAGE_KEYS_MAX).await {
                 Ok(page) => {
                     replies.extend(self.run_on_each_key(database, &DEL, &page.keys).await);
                     from = page.next_token;

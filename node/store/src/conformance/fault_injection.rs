@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use super::support::{BlockKind, LsmLevel, find_bytes};
 use crate::{
-    ScanBounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, Page, free_bytes,
+    ScanBounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, StorePage, free_bytes,
     memory::ValueCorruption,
 };
 
@@ -94,7 +94,7 @@ impl FaultyStore {
         }
     }
 
-    pub(super) fn scan(&mut self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    pub(super) fn scan(&mut self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         self.repair_if_simulated();
         match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),

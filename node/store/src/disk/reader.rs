@@ -22,7 +22,7 @@ use super::{
     statistics::Statistics,
 };
 use crate::{
-    engine::{self, ScanBounds, Page},
+    engine::{self, ScanBounds, StorePage},
     options::EngineKind,
 };
 
@@ -87,9 +87,9 @@ impl DiskReader {
     }
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
-    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
-            return Ok(Page::default());
+            return Ok(StorePage::default());
         }
         if table == Table::Objects && bounds.only_bucket.is_none() {
             return self.scan_buckets(bounds);
@@ -115,22 +115,22 @@ impl DiskReader {
             } else {
                 near.end = successor(&last);
             }
-            let Page { mut items, more } = self.scan_all(table, &near)?;
+            let StorePage { mut items, more } = self.scan_all(table, &near)?;
             if more || items.len() >= bounds.items_max {
-                return Ok(Page { items, more: true });
+                return Ok(StorePage { items, more: true });
             }
             if entries == markers_max {
                 if items.last().is_none_or(|(key, _)| *key != last) {
                     items.push((last, Bytes::new()));
                 }
-                return Ok(Page { items, more: true });
+                return Ok(StorePage { items, more: true });
             }
             entries = entries.saturating_mul(8);
         }
     }
 
     /// Scans, however many markers of deleted keys are in the way.
-    fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         let commits = self.buckets().commits();
         let page = self.read_range(table, bounds, |view, entries| {
             engine::load_page(bounds, entries, |entry| load(view, table, entry))
@@ -143,7 +143,7 @@ impl DiskReader {
     }
 
     /// Scans the records of all buckets.
-    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<Page, Unreadable> {
+    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         let table = Table::Objects;
         loop {
             let merge = self.merge_buckets(bounds)?;

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     directory::{DataDirectory, free_bytes},
     engine::{ScanBounds, CommitError, Persist},
-    mark::Mark,
+    commit_marker::CommitMarker,
     options::DiskOptions,
 };
 
@@ -39,7 +39,7 @@ const AMPLE_SPACE_FACTOR: u64 = 32;
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(crate) struct Writer {
     pub(crate) reader: DiskReader,
-    pub(super) mark: Mark,
+    pub(super) marker: CommitMarker,
     /// The number of the last commit ever made. The next commit gets the following number.
     pub(crate) sequence: u64,
     pub(crate) unsynced: bool,
@@ -77,18 +77,18 @@ impl SharedWriter {
 impl Writer {
     pub(super) fn new(
         reader: DiskReader,
-        mark: Mark,
+        marker: CommitMarker,
         sequence: u64,
         options: DiskOptions,
         directory: DataDirectory,
     ) -> Self {
-        let saved = mark
+        let saved = marker
             .meta_hash
             .and_then(|hash| meta_copy::load(&directory.meta_copy_path(), hash));
         let (meta, saved_buckets) = saved.unzip();
         Self {
             reader,
-            mark,
+            marker,
             sequence,
             unsynced: false,
             meta,
@@ -107,7 +107,7 @@ impl Writer {
         self.apply(writes, persist)?;
         self.unsynced = persist == Persist::Later;
         match persist {
-            Persist::Now => self.write_mark(),
+            Persist::Now => self.write_marker(),
             Persist::Later => Ok(()),
         }
     }
@@ -118,9 +118,9 @@ impl Writer {
         if self.unsynced {
             self.reader.adapter.sync()?;
             self.unsynced = false;
-            self.write_mark()?;
+            self.write_marker()?;
         }
-        self.mark.sync().map_err(|error| {
+        self.marker.sync().map_err(|error| {
             self.reader
                 .queue()
                 .fail("sync of the commit marker", &error)
@@ -129,11 +129,11 @@ impl Writer {
 
     /// Saves the copy of the node's own state after it was loaded, or changed by a repair.
     pub(crate) fn save_meta(&mut self) -> Result<(), WriteError> {
-        self.mark.meta_hash = None;
+        self.marker.meta_hash = None;
         if !self.unsynced {
             // Neither slot of the mark may keep an earlier hash for this commit number.
-            self.write_mark()?;
-            self.write_mark()?;
+            self.write_marker()?;
+            self.write_marker()?;
         }
         Ok(())
     }
@@ -150,11 +150,11 @@ impl Writer {
     /// crash would leave the corrupt file in place. Call [`save_meta`](Self::save_meta) after the repair.
     pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.queue().check_not_failed()?;
-        let saved = self.mark.meta_hash;
+        let saved = self.marker.meta_hash;
         self.apply(writes, Persist::Now)?;
         self.on_loss_recorded(writes);
-        (self.unsynced, self.mark.meta_hash) = (false, saved);
-        self.write_mark()
+        (self.unsynced, self.marker.meta_hash) = (false, saved);
+        self.write_marker()
     }
 
     /// Takes note of the writes with which a repair has recorded a loss.
@@ -248,7 +248,7 @@ impl Writer {
         changes.dedup_by(|(a, _), (b, _)| a == b);
         changes.push((SEQUENCE_KEY.to_vec(), Some(&number)));
         if self.reader.buckets().begin_commit(writes) {
-            self.mark.meta_hash = None;
+            self.marker.meta_hash = None;
         }
         self.reader
             .adapter
@@ -275,7 +275,7 @@ impl Writer {
                     Write::Delete { key, .. } => meta.remove(key),
                 };
                 if before.as_ref() != meta.get(write.key()) {
-                    self.mark.meta_hash = None;
+                    self.marker.meta_hash = None;
                 }
             }
         }
@@ -295,15 +295,15 @@ impl Writer {
             .unwrap_or_else(PoisonError::into_inner) = gaps;
     }
 
-    fn write_mark(&mut self) -> Result<(), WriteError> {
+    fn write_marker(&mut self) -> Result<(), WriteError> {
         // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
         assert!(!self.unsynced, "the mark names only a durable commit");
-        if self.mark.meta_hash.is_none()
+        if self.marker.meta_hash.is_none()
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {
-            self.mark.meta_hash = meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
+            self.marker.meta_hash = meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
         }
-        self.mark
+        self.marker
             .write(self.sequence)
             .map_err(|error| self.reader.queue().fail("mark", &error))
     }

@@ -42,7 +42,7 @@ enum ProxyAction {
     /// The proxy answers with this error of a node.
     Reject(Value),
     /// The proxy answers with a page of HTML, and this status.
-    Page(u16),
+    HtmlError(u16),
 }
 
 impl FaultProxy {
@@ -121,7 +121,7 @@ impl FaultProxy {
         match (code, detail) {
             ("" | "pass" | "hold", _) => return ProxyAction::Forward,
             ("lose", _) => return ProxyAction::DropResponse,
-            ("page", status) => return ProxyAction::Page(status.parse().unwrap()),
+            ("page", status) => return ProxyAction::HtmlError(status.parse().unwrap()),
             (_, "") => {}
             (_, limit) => error["limit"] = json!(limit),
         }
@@ -195,7 +195,7 @@ impl FaultProxy {
                     "application/json",
                     json!({ "error": error }).to_string(),
                 ),
-                ProxyAction::Page(status) => {
+                ProxyAction::HtmlError(status) => {
                     HttpMessage::response(status, "text/html", "<h1>Sorry</h1>".to_owned())
                 }
             }

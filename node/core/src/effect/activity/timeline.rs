@@ -76,7 +76,7 @@ impl RequestSummary {
                 value_bytes: write.value.as_ref().map_or(0, Bytes::len),
                 ..Self::new("put", &write.bucket, &write.key, principal)
             },
-            Request::Page(page) => Self::new("put", &page.bucket, &[], principal),
+            Request::WriteBatch(page) => Self::new("put", &page.bucket, &[], principal),
             Request::Delete(write) => Self::new("delete", &write.bucket, &write.key, principal),
             Request::Keys(keys) => Self::new("keys", &keys.bucket, &[], principal),
             Request::Query(query) => of_query("query", query),

@@ -12,7 +12,7 @@ use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Token};
 use super::decode_chosen;
 use crate::{
     cluster::is_ring_member,
-    effect::event::{Event, Mark},
+    effect::event::{Event, CoveragePoint},
     message::{
         Message, RpcId,
         fetch::Fetch,
@@ -128,7 +128,7 @@ impl Fencing {
         };
         let config = &cx.cluster.config;
         if config.epoch < epoch {
-            cx.out.event(Event::Covered(Mark::RequestPostponed));
+            cx.out.event(Event::Covered(CoveragePoint::RequestPostponed));
             self.postpone_message(cx, from, message);
             return false;
         }

@@ -25,7 +25,7 @@ const PAGE_BYTES: usize = 1 << 20;
 enum DeletionPhase {
     Paused(Instant),
     /// `is_final` if an empty page proves that the bucket is empty for good.
-    Page {
+    Scanning {
         io_id: IoId,
         is_final: bool,
     },
@@ -55,7 +55,7 @@ impl BucketDeleter {
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         match self.0.as_ref()?.phase {
             DeletionPhase::Paused(due) => Some(due),
-            DeletionPhase::Page { .. } | DeletionPhase::Deleting { .. } => None,
+            DeletionPhase::Scanning { .. } | DeletionPhase::Deleting { .. } => None,
         }
     }
 
@@ -78,7 +78,7 @@ impl BucketDeleter {
         let io_id = cx.out.new_io_id();
         // A job from before the drop may still store a record. Later ones are refused.
         let is_final = deletion.next_key.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
-        deletion.phase = DeletionPhase::Page { io_id, is_final };
+        deletion.phase = DeletionPhase::Scanning { io_id, is_final };
         deletion.page_started_at = now;
         let bounds = ScanBounds {
             only_bucket: Some(deletion.bucket),
@@ -103,7 +103,7 @@ impl BucketDeleter {
     /// True if the scan with this ticket reads a dropped bucket.
     pub(crate) fn is_waiting_for(&self, scan: IoId) -> bool {
         let phase = self.0.as_ref().map(|deletion| deletion.phase);
-        matches!(phase, Some(DeletionPhase::Page { io_id, .. }) if io_id == scan)
+        matches!(phase, Some(DeletionPhase::Scanning { io_id, .. }) if io_id == scan)
     }
 
     /// Deletes the records of a page. After the last page, the scan begins again, until it finds nothing.
@@ -134,7 +134,7 @@ impl BucketDeleter {
                     cx.submit_for(Caller::AntiEntropy(DELETE_TASK_ID), key, Job::Remove);
                 }
             });
-        } else if matches!(phase, DeletionPhase::Page { is_final: true, .. })
+        } else if matches!(phase, DeletionPhase::Scanning { is_final: true, .. })
             && !more
             // A scan may see a delete before the trees hear of it.
             && !cx.replica.has_jobs_in(deletion.bucket)

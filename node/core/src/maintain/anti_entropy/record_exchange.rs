@@ -66,8 +66,8 @@ pub(super) struct RecordExchange {
     pushes: VecDeque<RecordKey>,
     /// The keys that the replica reads for the next page to push.
     reading: BTreeSet<RecordKey>,
-    page: Vec<SentRecord>,
-    page_bytes: usize,
+    push_batch: Vec<SentRecord>,
+    push_bytes: usize,
     in_flight: Vec<PendingRequest>,
     window: usize,
     is_push_rejected: bool,
@@ -85,8 +85,8 @@ impl RecordExchange {
             merger: RecordMerger::default(),
             pushes: VecDeque::new(),
             reading: BTreeSet::new(),
-            page: Vec::new(),
-            page_bytes: 0,
+            push_batch: Vec::new(),
+            push_bytes: 0,
             in_flight: Vec::new(),
             window: 1,
             is_push_rejected: false,
@@ -115,7 +115,7 @@ impl RecordExchange {
         self.pulls.is_empty()
             && self.pushes.is_empty()
             && self.reading.is_empty()
-            && self.page.is_empty()
+            && self.push_batch.is_empty()
             && self.in_flight.is_empty()
             && self.merger.is_idle()
     }
@@ -156,7 +156,7 @@ impl RecordExchange {
     }
 
     /// Begins as many pages as the window allows, and reads one ahead.
-    pub(super) fn begin_pages(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
+    pub(super) fn send_batches(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
         let BatchLimits {
             batch_keys,
             batch_bytes,
@@ -164,10 +164,10 @@ impl RecordExchange {
         } = self.limits;
         while self.in_flight.len() < self.window {
             let is_complete =
-                self.is_page_full() || (self.pushes.is_empty() && !self.page.is_empty());
+                self.is_batch_full() || (self.pushes.is_empty() && !self.push_batch.is_empty());
             let message = if is_complete && self.reading.is_empty() {
-                self.page_bytes = 0;
-                let records = std::mem::take(&mut self.page);
+                self.push_bytes = 0;
+                let records = std::mem::take(&mut self.push_batch);
                 TreeMessage::Push { records }
             } else if !self.pulls.is_empty() && self.merger.waiting.is_empty() {
                 let fitting = self
@@ -183,12 +183,12 @@ impl RecordExchange {
             self.in_flight
                 .push(PendingRequest::start(cx, self.peer, message, stats));
         }
-        if self.reading.is_empty() && !self.is_page_full() {
+        if self.reading.is_empty() && !self.is_batch_full() {
             let fitting = self
                 .sizes
-                .records_that_fit(batch_bytes - self.page_bytes)
+                .records_that_fit(batch_bytes - self.push_bytes)
                 .unwrap_or(1);
-            let limit = fitting.min(batch_keys - self.page.len());
+            let limit = fitting.min(batch_keys - self.push_batch.len());
             let count = limit.min(cx.limits.keys_per_slice()).min(self.pushes.len());
             self.reading.extend(self.pushes.drain(..count));
             cx.batch_jobs(|cx| {
@@ -199,8 +199,8 @@ impl RecordExchange {
         }
     }
 
-    const fn is_page_full(&self) -> bool {
-        self.page_bytes >= self.limits.batch_bytes || self.page.len() >= self.limits.batch_keys
+    const fn is_batch_full(&self) -> bool {
+        self.push_bytes >= self.limits.batch_bytes || self.push_batch.len() >= self.limits.batch_keys
     }
 
     /// Handles the answer to a page's request.
@@ -278,12 +278,12 @@ impl RecordExchange {
             stats.behind_keys = stats.behind_keys.saturating_sub(is_repaired.into());
         } else if let JobResult::Read(LocalRecord::Present(stored)) = done {
             self.sizes.record(&stored.bytes);
-            if self.is_page_full() {
+            if self.is_batch_full() {
                 // Records that were read beside this one have filled the page.
                 return self.pushes.push_front(key.clone());
             }
-            self.page_bytes += stored.bytes.len();
-            self.page
+            self.push_bytes += stored.bytes.len();
+            self.push_batch
                 .push((key.clone(), stored.bytes.clone(), gc_epoch));
         } else if let JobResult::Read(_) = done {
             stats.behind_keys = stats.behind_keys.saturating_sub(1);

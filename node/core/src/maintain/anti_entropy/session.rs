@@ -33,7 +33,7 @@ use super::request::{PendingRequest, SessionStats, first_timeout};
 use super::tree_context::TreeContext;
 use crate::{
     effect::{
-        event::{Event, Mark},
+        event::{Event, CoveragePoint},
         outbox::ScanPurpose,
     },
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode, diff_key_lists},
@@ -47,7 +47,7 @@ use crate::{
     replica::{Caller, JobResult, Job},
     runtime::{
         context::Cx,
-        governor::{PageWork, SHARE_ALL, BackgroundJob},
+        governor::{TransferStep, SHARE_ALL, BackgroundJob},
     },
     storage::{
         RecordKey, ScanResult, IoId,
@@ -129,7 +129,7 @@ impl Session {
         }
         self.paused_until.take_if(|until| *until <= now);
         while self.paused_until.is_none() {
-            self.exchange.begin_pages(cx, &mut self.stats);
+            self.exchange.send_batches(cx, &mut self.stats);
             if self.is_waiting() {
                 break;
             }
@@ -354,7 +354,7 @@ impl Session {
                 );
             }
             if self.has_skipped {
-                cx.out.event(Event::Covered(Mark::WideLeafSkipped));
+                cx.out.event(Event::Covered(CoveragePoint::WideLeafSkipped));
                 return SessionStatus::Failed(
                     "a large collection differs, but was skipped because it was compared recently",
                 );
@@ -441,7 +441,7 @@ impl Session {
             SessionPhase::CompareSubranges { after, own } => {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
-                cx.out.event(Event::Covered(Mark::WideLeafCompared));
+                cx.out.event(Event::Covered(CoveragePoint::WideLeafCompared));
                 self.send_request(
                     cx,
                     TreeMessage::AskSubranges {
@@ -554,13 +554,13 @@ impl Session {
         } else {
             let bytes = request.message.estimated_size() + received;
             let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
-            let page = PageWork {
+            let page = TransferStep {
                 records,
                 bytes,
                 started_at: request.sent_at,
                 peer_share: SHARE_ALL,
             };
-            cx.governor.pause_after_page(now, page)
+            cx.governor.pause_after_transfer(now, page)
         };
         self.paused_until = self.paused_until.max(Some(now + pause));
         took

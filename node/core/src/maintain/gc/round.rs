@@ -14,7 +14,7 @@ use super::{queue::GcQueue, voter::GcVoter};
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{Event, Mark},
+        event::{Event, CoveragePoint},
         notice::InternalEvent,
     },
     message::gc::{Candidate, GcMessage, GcReadiness, GcAction},
@@ -280,7 +280,7 @@ impl TombstoneGc {
                 // All members now refuse older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_counter_compaction) {
-                    cx.out.event(Event::Covered(Mark::CounterCompactionAgreed));
+                    cx.out.event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
                 }
                 round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }

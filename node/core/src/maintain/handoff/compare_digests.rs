@@ -57,15 +57,15 @@ impl DigestComparison {
         }
     }
 
-    /// Sends the digests. `page` has each record with its recipients.
+    /// Sends the digests. `batch` has each record with its recipients.
     pub(super) fn begin<'a>(
         &mut self,
         cx: &mut Cx<'_>,
-        page: impl Iterator<Item = (&'a HandoffRecord, &'a [NodeId])>,
+        batch: impl Iterator<Item = (&'a HandoffRecord, &'a [NodeId])>,
     ) {
         let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
         let mut by_owner: LiteMap<NodeId, Vec<HashedRecord>> = LiteMap::new();
-        for (position, (copy, owners)) in page.enumerate() {
+        for (position, (copy, owners)) in batch.enumerate() {
             let store_key = copy.key.store_key();
             let hash = hasher.hash_without_vote(&store_key, &copy.record);
             let record = HashedRecord {

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Maximum number of pages on their way.
-const PAGES_MAX: usize = 4;
+const BATCHES_MAX: usize = 4;
 
 /// The congestion window.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl CongestionWindow {
     }
 
     /// Takes account of the outcomes of a page.
-    pub(crate) fn record_page(&mut self, outcomes: &[HandoffOutcome]) {
+    pub(crate) fn record_batch(&mut self, outcomes: &[HandoffOutcome]) {
         let is_congested = |outcome: &HandoffOutcome| {
             matches!(
                 outcome,
@@ -46,9 +46,9 @@ impl CongestionWindow {
     }
 
     /// How many pages may be on their way. Only pages of the full size are pipelined.
-    pub(crate) const fn pages_max(&self) -> usize {
+    pub(crate) const fn batches_max(&self) -> usize {
         if self.records == HANDOFF_RECORDS_MAX {
-            PAGES_MAX
+            BATCHES_MAX
         } else {
             1
         }

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum number of pages that a node receives at once.
-const PAGES_MAX: usize = 32;
+const BATCHES_MAX: usize = 32;
 
 /// Starts to merge a page that `sender` hands off.
 pub(crate) fn begin(
@@ -36,9 +36,9 @@ pub(crate) fn begin(
     operations: &mut Operations,
     sender: NodeId,
     id: RpcId,
-    page: Handoff,
+    batch: Handoff,
 ) {
-    let count = page.records.len();
+    let count = batch.records.len();
     if count > HANDOFF_RECORDS_MAX {
         return cx.out.event(Event::CorruptMessage { from: sender });
     }
@@ -54,14 +54,14 @@ pub(crate) fn begin(
         handle: cx.out.new_handle(),
         sender,
         id,
-        records: page.records,
+        records: batch.records,
         verdicts: vec![(WriteAck::Durable, VersionVector::new()); count],
         is_merging: false,
         pending_jobs: 0,
         stale_slots: BTreeSet::new(),
         deadline: cx.now.mono + RECORD_TIMEOUT,
     };
-    if running.len() >= PAGES_MAX {
+    if running.len() >= BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
         cx.batch_jobs(|cx| op.read_hashed(cx));

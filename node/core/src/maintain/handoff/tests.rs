@@ -46,7 +46,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
     (fixture, config, keys)
 }
 
-fn take_pages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
+fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
     fixture.reject_digests();
     fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
@@ -71,7 +71,7 @@ fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<W
 fn run_overloaded_owners(fixture: &mut Fixture) {
     for _ in 0..600 {
         fixture.advance_ms(50);
-        for (number, (owner, (id, records))) in take_pages(fixture).into_iter().enumerate() {
+        for (number, (owner, (id, records))) in take_batches(fixture).into_iter().enumerate() {
             let mut verdicts = vec![WriteAck::Durable; ACCEPTED_PER_BATCH];
             verdicts.resize(records.len(), WriteAck::Overloaded(Limit::StoreQueueBytes));
             verdicts.rotate_right(number % 3 * records.len() / 3);
@@ -137,10 +137,10 @@ fn take_confirmations(fixture: &mut Fixture) -> Vec<bool> {
 #[test]
 fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_records() {
     let mut fixture = former_owner("value");
-    let pages = take_pages(&mut fixture);
-    assert_eq!(pages.len(), 3);
+    let batches = take_batches(&mut fixture);
+    assert_eq!(batches.len(), 3);
     fixture.hold_disk();
-    for (number, (owner, (id, _))) in pages.into_iter().enumerate() {
+    for (number, (owner, (id, _))) in batches.into_iter().enumerate() {
         let mut verdicts = vec![WriteAck::Durable; 199];
         verdicts[number] = WriteAck::Stored;
         send_receipt(&mut fixture, owner, id, verdicts);

@@ -21,13 +21,13 @@ use crate::{
         notice::{HandoffResult, HandoffOutcome},
         outbox::{Continuation, ScanPurpose},
     },
-    maintain::handoff::{HandoffOp, PAGE_BYTES, congestion::CongestionWindow},
+    maintain::handoff::{HandoffOp, BATCH_BYTES, congestion::CongestionWindow},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
     model::key::successor,
     replica::{Location, OpHandle, absence_proof::RangeTracker},
     runtime::{
         context::Cx,
-        governor::{PageWork, SHARE_ALL},
+        governor::{TransferStep, SHARE_ALL},
         progress_meter::{ProgressMeter, millionths_below},
         operation::Operations,
     },
@@ -62,7 +62,7 @@ pub(crate) struct Cleanup {
     backlog: VecDeque<HandoffRecord>,
     /// The watch of the latest scan of records. It covers no record of an earlier scan.
     write_watch: Option<RangeTracker>,
-    pages: BTreeMap<OpHandle, Vec<HandoffRecord>>,
+    batches: BTreeMap<OpHandle, Vec<HandoffRecord>>,
     window: CongestionWindow,
     /// `None` until the pass has found a record.
     meter: Option<ProgressMeter>,
@@ -87,7 +87,7 @@ impl Cleanup {
             scan: None,
             backlog: VecDeque::new(),
             write_watch: None,
-            pages: BTreeMap::new(),
+            batches: BTreeMap::new(),
             meter: None,
             window: CongestionWindow::new(),
             must_repeat: false,
@@ -106,12 +106,12 @@ impl Cleanup {
     /// Starts the next handoff, scan or pass, if there is room. Returns true if the node is clean.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         self.paused_until.take_if(|until| *until <= cx.now.mono);
-        let is_waiting = self.paused_until.is_some() || self.pages.len() >= self.window.pages_max();
+        let is_waiting = self.paused_until.is_some() || self.batches.len() >= self.window.batches_max();
         if is_waiting || cx.cluster.config.phase != Phase::Stable {
             return false;
         }
-        while !self.backlog.is_empty() && self.pages.len() < self.window.pages_max() {
-            self.start_page(cx);
+        while !self.backlog.is_empty() && self.batches.len() < self.window.batches_max() {
+            self.start_batch(cx);
         }
         if !self.backlog.is_empty() || self.scan.is_some() {
             return false;
@@ -138,7 +138,7 @@ impl Cleanup {
                 end: Bytes::new(),
             };
             self.write_watch = (self.table == Table::Objects).then(|| cx.replica.track_range(keys));
-            let bounds = ScanBounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, PAGE_BYTES);
+            let bounds = ScanBounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, BATCH_BYTES);
             cx.out.scan(
                 ScanPurpose::Cleanup,
                 Command::Scan {
@@ -154,7 +154,7 @@ impl Cleanup {
             });
             return false;
         }
-        if !self.pages.is_empty() {
+        if !self.batches.is_empty() {
             return false;
         }
         if self.must_repeat {
@@ -173,24 +173,24 @@ impl Cleanup {
         true
     }
 
-    fn start_page(&mut self, cx: &mut Cx<'_>) {
+    fn start_batch(&mut self, cx: &mut Cx<'_>) {
         assert_eq!(
             cx.cluster.config.phase,
             Phase::Stable,
             "old replicas keep their records until the ring change has ended"
         );
-        let mut page = Vec::new();
+        let mut batch = Vec::new();
         let mut bytes = 0;
-        while page.len() < self.window.records_max(cx.limits)
-            && bytes < PAGE_BYTES
+        while batch.len() < self.window.records_max(cx.limits)
+            && bytes < BATCH_BYTES
             && let Some(next) = self.backlog.pop_front()
         {
             bytes += next.record.len();
-            page.push(next);
+            batch.push(next);
         }
-        self.pages.insert(
-            HandoffOp::start_for_unowned(cx, &page, self.write_watch.clone()),
-            page,
+        self.batches.insert(
+            HandoffOp::start_for_unowned(cx, &batch, self.write_watch.clone()),
+            batch,
         );
     }
 
@@ -216,13 +216,13 @@ impl Cleanup {
         self.cursor = page.last().filter(|_| more).map(|(key, _)| successor(key));
         let now = cx.now.mono;
         let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
-        let work = PageWork {
+        let work = TransferStep {
             records: page.len() / READS_PER_MOVE,
             bytes: bytes / READS_PER_MOVE,
             started_at: scan.started_at,
             peer_share: SHARE_ALL,
         };
-        self.pause_until(now + cx.governor.pause_after_page(now, work));
+        self.pause_until(now + cx.governor.pause_after_transfer(now, work));
         if self.table == Table::Index {
             return self.delete_index_entries(cx, page);
         }
@@ -278,13 +278,13 @@ impl Cleanup {
     /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page.
     /// The next pass finds all others that stay.
     pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffResult) {
-        let Some(page) = self.pages.remove(&handle) else {
+        let Some(batch) = self.batches.remove(&handle) else {
             return;
         };
-        self.window.record_page(&end.outcomes);
-        self.pause_until(end.next_page);
-        let can_shrink = page.len() > 1;
-        for (record, outcome) in page.into_iter().zip(&end.outcomes) {
+        self.window.record_batch(&end.outcomes);
+        self.pause_until(end.next_batch_at);
+        let can_shrink = batch.len() > 1;
+        for (record, outcome) in batch.into_iter().zip(&end.outcomes) {
             let is_overloaded = matches!(outcome, HandoffOutcome::Overloaded(..));
             if is_overloaded && can_shrink {
                 self.backlog.push_back(record);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::{merge::Page, plan::Transfer};
+use super::{merge::TransferPage, plan::Transfer};
 use crate::{
     effect::outbox::ScanPurpose,
     message::{
@@ -25,7 +25,7 @@ use crate::{
     runtime::{
         context::Cx,
         scatter_gather::Gather,
-        governor::{PageWork, SHARE_ALL},
+        governor::{TransferStep, SHARE_ALL},
         operation::Reply,
     },
     storage::{
@@ -235,7 +235,7 @@ impl PageFetcher {
     }
 
     /// Returns the next page, if this reply has it.
-    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<Page> {
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<TransferPage> {
         let (_, page) = self.call.accept(cx, reply)?;
         self.failure = page.as_ref().err().map(stall_cause);
         let Ok(page) = page else {
@@ -245,7 +245,7 @@ impl PageFetcher {
         self.on_page(cx, page)
     }
 
-    fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<Page> {
+    fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<TransferPage> {
         // The own scan has not seen other buckets, so their keys would wrongly count as absent.
         page.rows
             .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
@@ -274,7 +274,7 @@ impl PageFetcher {
         } else {
             compared_bytes
         };
-        let work = PageWork {
+        let work = TransferStep {
             records: page.rows.len() + compared / COMPARISONS_PER_MERGE,
             bytes: bytes.max(read_bytes / COMPARISONS_PER_MERGE),
             started_at: self.started_at,
@@ -288,8 +288,8 @@ impl PageFetcher {
         }
         self.resize_pages(cx, share);
         self.step = FetchStep::Paused;
-        self.due_at = cx.now.mono + cx.governor.pause_after_page(cx.now.mono, work);
-        Some(Page {
+        self.due_at = cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work);
+        Some(TransferPage {
             rows: page.rows.into_iter(),
             gc_epochs: gc_epochs.into_iter().collect(),
             watch,

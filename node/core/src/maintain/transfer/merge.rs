@@ -10,7 +10,7 @@ use litemap::LiteMap;
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::event::{Event, Mark},
+    effect::event::{Event, CoveragePoint},
     message::{
         range::{MissingRanges, Row},
         ring::StallCause,
@@ -23,7 +23,7 @@ use crate::{
 
 /// A page that has arrived.
 #[derive(Debug)]
-pub(super) struct Page {
+pub(super) struct TransferPage {
     /// The records that the replica has not got yet.
     pub(super) rows: vec::IntoIter<Row>,
     /// The source's GC epochs by slot, from before it read the records.
@@ -93,7 +93,7 @@ impl PageMerger {
     }
 
     /// Submits the next slice of the page, unless one is in progress.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut Page) -> MergeStatus {
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, page: &mut TransferPage) -> MergeStatus {
         while self.in_flight == 0 {
             if std::mem::take(&mut self.is_rejected) {
                 if self.accepted < self.submitted {
@@ -109,7 +109,7 @@ impl PageMerger {
                 return MergeStatus::Complete;
             }
             if page.rows.len() > self.slice_keys {
-                cx.out.event(Event::Covered(Mark::PageMergedInParts));
+                cx.out.event(Event::Covered(CoveragePoint::PageMergedInParts));
             }
             self.accepted = 0;
             cx.batch_jobs(|cx| {
@@ -125,7 +125,7 @@ impl PageMerger {
         MergeStatus::Pending
     }
 
-    fn submit_merge(&mut self, cx: &mut Cx<'_>, page: &Page, row: Row) {
+    fn submit_merge(&mut self, cx: &mut Cx<'_>, page: &TransferPage, row: Row) {
         let is_live = |key: &RecordKey| !cx.cluster.catalogue.is_dropped(key.bucket);
         let Some(key) = RecordKey::parse(&row.key).filter(is_live) else {
             return;

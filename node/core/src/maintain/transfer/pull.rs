@@ -18,12 +18,12 @@ use quorate_ring::Token;
 
 use super::{
     fetch::{PageFetcher, RETRY_DELAY},
-    merge::{MergeStatus, Page, PageMerger},
+    merge::{MergeStatus, TransferPage, PageMerger},
     plan::{TransferReason, Transfer},
 };
 use crate::{
     effect::{
-        event::{Event, Mark},
+        event::{Event, CoveragePoint},
         notice::{InternalEvent, Notice},
     },
     message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::StallCause},
@@ -65,7 +65,7 @@ pub(crate) struct PullOp {
     /// The part of the range that is not stored yet. It begins with the first of `pages`.
     remaining: StoreRange,
     fetcher: PageFetcher,
-    pages: VecDeque<Page>,
+    pages: VecDeque<TransferPage>,
     merger: PageMerger,
     /// While this node stores the GC epochs of the first page: when it tries that again.
     gc_epoch_retry_at: Option<Instant>,
@@ -82,7 +82,7 @@ impl PullOp {
         cursor: Option<Bytes>,
     ) -> Self {
         if cursor.is_some() {
-            cx.out.event(Event::Covered(Mark::TransferResumed));
+            cx.out.event(Event::Covered(CoveragePoint::TransferResumed));
         }
         let start = cursor.unwrap_or_else(|| RecordKey::first(range.first).store_key());
         let remaining = StoreRange::through_token(start, range.last);
@@ -177,7 +177,7 @@ impl PullOp {
 }
 
 /// Makes this node store the GC epochs of a page. Each causes an [`Input::GcEpochRaised`].
-fn adopt_gc_epochs(cx: &mut Cx<'_>, page: &Page) {
+fn adopt_gc_epochs(cx: &mut Cx<'_>, page: &TransferPage) {
     for (&slot, &gc_epoch) in &page.gc_epochs {
         let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
         cx.out.send(

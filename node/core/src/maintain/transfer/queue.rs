@@ -25,7 +25,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{Event, Mark},
+        event::{Event, CoveragePoint},
         outbox::Continuation,
     },
     message::{
@@ -241,7 +241,7 @@ impl TransferQueue {
             self.checkpoint_at = now;
             store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
-                cx.out.event(Event::Covered(Mark::TransferCursorStored));
+                cx.out.event(Event::Covered(CoveragePoint::TransferCursorStored));
             }
         }
     }

@@ -41,7 +41,7 @@ pub(super) fn estimated_size(strong: &StrongState) -> usize {
 
 /// Returns how many of a key's operations, the oldest, are in its page. They change only every
 /// [`OPS_PER_EVICTION`] operations.
-const fn paged_op_count(ops: usize) -> usize {
+const fn segment_op_count(ops: usize) -> usize {
     if ops < 2 * OPS_PER_EVICTION {
         0
     } else {
@@ -51,8 +51,8 @@ const fn paged_op_count(ops: usize) -> usize {
 
 /// Encodes the page of a strong key: its older operations and its writer table, after the version and time
 /// to which they refer. Empty if it has few operations.
-pub(super) fn encode_op_page(strong: &StrongState) -> Bytes {
-    let ops = &strong.ops[..paged_op_count(strong.ops.len())];
+pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
+    let ops = &strong.ops[..segment_op_count(strong.ops.len())];
     let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
         return Bytes::new();
     };
@@ -68,12 +68,12 @@ pub(super) fn encode_op_page(strong: &StrongState) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a strong key's state without its [`encode_op_page`].
+/// Encodes a strong key's state without its [`encode_op_segment`].
 pub(super) fn put_strong(out: &mut BytesMut, strong: &StrongState) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.modified_ms);
     codec::put_varint(out, strong.dedup_horizon_ms);
-    let tail = &strong.ops[paged_op_count(strong.ops.len())..];
+    let tail = &strong.ops[segment_op_count(strong.ops.len())..];
     put_ops(out, tail, strong.version, strong.modified_ms);
 }
 
@@ -105,23 +105,23 @@ fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_m
     }
 }
 
-pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<StrongState, Malformed> {
+pub(super) fn read_strong(reader: &mut Reader<'_>, segment: &[u8]) -> Result<StrongState, Malformed> {
     let version = reader.varint()?;
     let modified_ms = reader.varint()?;
     let dedup_horizon_ms = reader.varint()?;
     let mut ops = Vec::new();
     let mut writers = Arc::default();
-    if !page.is_empty() {
-        let mut page = Reader::new(page);
-        let version = page.varint()?;
-        let sent_ms = page.varint()?;
-        ops = read_ops(&mut page, version, sent_ms)?;
-        writers = read_ops(&mut page, version, sent_ms)?.into();
-        page.expect_end()?;
+    if !segment.is_empty() {
+        let mut segment = Reader::new(segment);
+        let version = segment.varint()?;
+        let sent_ms = segment.varint()?;
+        ops = read_ops(&mut segment, version, sent_ms)?;
+        writers = read_ops(&mut segment, version, sent_ms)?.into();
+        segment.expect_end()?;
     }
     let older = ops.len();
     ops.append(&mut read_ops(reader, version, modified_ms)?);
-    if older != paged_op_count(ops.len()) {
+    if older != segment_op_count(ops.len()) {
         return Err(Malformed);
     }
     Ok(StrongState {

@@ -30,7 +30,7 @@ impl Op {
     pub(crate) const fn of(request: &Request) -> Self {
         match request {
             Request::Get(_) => Self::Get,
-            Request::Put(_) | Request::Restore(_) | Request::Page(_) => Self::Put,
+            Request::Put(_) | Request::Restore(_) | Request::WriteBatch(_) => Self::Put,
             Request::Delete(_) => Self::Delete,
             Request::Keys(_) => Self::Keys,
             Request::Query(_) => Self::Query,

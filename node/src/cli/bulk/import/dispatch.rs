@@ -24,7 +24,7 @@ use super::{
 use crate::cli::{
     bulk::{
         checkpoint::ImportLock,
-        pager::{CHUNK_BYTES, BatchCandidate, Paged, Pager},
+        write_batches::{CHUNK_BYTES, BatchCandidate, BatchResult, BatchWriter},
     },
     failure::Failure,
 };
@@ -133,37 +133,37 @@ struct Dispatcher<'a> {
 impl Dispatcher<'_> {
     async fn write(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
         // Setting a counter takes several requests.
-        let mut uses_pages = self.run.bucket.mode != Mode::Counter;
+        let mut uses_batches = self.run.bucket.mode != Mode::Counter;
         if self.seen_keys.len() >= SEEN_KEYS_MAX {
             // Any line may now repeat a key that a worker has yet to write, and must not overtake it.
             drop(self.memory.acquire_many(MEMORY_BUDGET_KIB).await);
-            uses_pages &= !self.worker.has_postponed_lines();
+            uses_batches &= !self.worker.has_postponed_lines();
         }
         let repeats = self.find_repeats(&lines);
         let candidates = lines
             .iter()
             .enumerate()
-            .filter(|(position, _)| uses_pages && !repeats[*position])
+            .filter(|(position, _)| uses_batches && !repeats[*position])
             .map(|(position, line)| BatchCandidate {
                 position,
                 key: &line.key,
                 bytes: line.bytes(),
             });
-        let pager = Pager {
+        let batch_writer = BatchWriter {
             client: self.run.client,
             bucket: &self.run.bucket,
             tally: &self.run.tally,
             keys_max: self.queues.len(),
         };
-        let put = |position: usize| self.worker.put_for_page(&lines[position]);
-        let results = pager.write(lines.len(), candidates.collect(), put).await;
+        let put = |position: usize| self.worker.put_for_batch(&lines[position]);
+        let results = batch_writer.write(lines.len(), candidates.collect(), put).await;
         let mut left: Vec<_> = lines
             .into_iter()
             .zip(repeats)
             .zip(results)
             .filter_map(|((line, repeats_key), result)| match result {
-                Paged::Written => None,
-                Paged::Pending(retry_id) => Some((line, repeats_key, retry_id)),
+                BatchResult::Written => None,
+                BatchResult::Pending(retry_id) => Some((line, repeats_key, retry_id)),
             })
             .collect();
         // Retries go first. Each is the first line of its key.

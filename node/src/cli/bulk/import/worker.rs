@@ -179,9 +179,9 @@ impl ImportWorker {
     }
 
     /// Returns the first write of a line for a page. It is the write that a worker would begin with.
-    pub(super) fn put_for_page(&self, line: &ImportLine) -> Option<(Put, OpId)> {
+    pub(super) fn put_for_batch(&self, line: &ImportLine) -> Option<(Put, OpId)> {
         if let Some(writer) = &self.writer {
-            writer.put_for_page(&BulkRecord {
+            writer.put_for_batch(&BulkRecord {
                 key: line.key.clone(),
                 siblings: line.siblings.clone(),
             })

@@ -134,7 +134,7 @@ fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeRespon
     let keys = raw::with_last_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());
-    tokio::spawn(async move { (range, limit, raw::page(&keys).await) })
+    tokio::spawn(async move { (range, limit, raw::keys_page(&keys).await) })
 }
 
 /// Returns the token at which a listing's cursor stands; zero for the empty one.

@@ -155,7 +155,7 @@ pub(super) mod counter;
 
 impl RecordWriter {
     /// Returns the write that creates the record's key as part of a page, if one write suffices.
-    pub(crate) fn put_for_page(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
+    pub(crate) fn put_for_batch(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
         let may_have_expired = |value: &BulkSibling| {
             value
                 .expires_at_ms

@@ -46,8 +46,8 @@ fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
     let mut fixture = Fixture::new(3);
     push(&mut fixture, (0..4_096).map(|number| number << 43));
     let mut pending = vec![run_until_transfer(&mut fixture, None, false)];
-    let mut pages = Vec::new();
-    let mut most_pages = 0;
+    let mut batches = Vec::new();
+    let mut most_batches = 0;
     let mut pushed = 0;
     // The peer answers all other requests first, as if its disk were the limit.
     for _ in 0..200 {
@@ -58,21 +58,21 @@ fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
         let (id, body) = match pending.pop() {
             Some((id, TreeMessage::Push { records })) => {
                 pushed += records.len();
-                pages.push(id);
-                most_pages = most_pages.max(pages.len());
+                batches.push(id);
+                most_batches = most_batches.max(batches.len());
                 continue;
             }
             Some((id, request)) => (
                 id,
                 peer_response(request, None, false).expect("nothing is pulled"),
             ),
-            None if pages.is_empty() => break,
-            None => (pages.remove(0), TreeMessage::Pushed { failed: 0 }),
+            None if batches.is_empty() => break,
+            None => (batches.remove(0), TreeMessage::Pushed { failed: 0 }),
         };
         fixture.receive(2, Message::Tree { id, body });
         fixture.advance_ms(1);
     }
-    assert_eq!(most_pages, 4);
+    assert_eq!(most_batches, 4);
     assert!(pushed >= 4_096, "{pushed}");
 }
 

@@ -69,7 +69,7 @@ fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
     let mut hashes = stored_hashes(&fixture);
     hashes[7] ^= 1;
     send_hashes(&mut fixture, &reads[0], hashes, None);
-    let [(owner, (id, records))] = take_pages(&mut fixture).try_into().unwrap();
+    let [(owner, (id, records))] = take_batches(&mut fixture).try_into().unwrap();
     assert_eq!((owner, records.len()), (reads[0].to, 1));
     let differing = fixture.table(Table::Objects).remove(7);
     send_receipt(&mut fixture, owner, id, vec![WriteAck::Stored]);
@@ -88,7 +88,7 @@ fn a_scan_that_stops_early_continues_with_the_next_partition() {
     let skipped = fixture
         .table(Table::Objects)
         .partition_point(|(key, _)| *key < next_reads[0].request.keys.start);
-    let [(_, (_, records))] = take_pages(&mut fixture).try_into().unwrap();
+    let [(_, (_, records))] = take_batches(&mut fixture).try_into().unwrap();
     assert_eq!(records.len(), skipped);
 }
 

@@ -7,14 +7,14 @@
 //! change, and an immutable *page*, which they share. Now and then the tail is *flushed* into a new page,
 //! and only then are ids forgotten.
 
-mod page;
+mod segment;
 
 use std::{iter, mem};
 
 use bytes::Bytes;
 
-use self::page::Page;
-pub use self::page::RecentOp;
+use self::segment::OpIdSegment;
+pub use self::segment::RecentOp;
 use crate::model::versions::{
     dot::OpHash,
     writer_table::{self, DatedOp},
@@ -36,16 +36,16 @@ pub const RECENT_BURST_MS: u64 = 10_000;
 pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
 
 /// A list with fewer ids has no page.
-const PAGE_OPS_MIN: usize = 32;
+const SEGMENT_OPS_MIN: usize = 32;
 
 /// Expired ids stay in a page for this many more milliseconds, so that not each of them costs a new page.
-const PAGE_GRACE_MS: u64 = 60 * 1_000;
+const SEGMENT_GRACE_MS: u64 = 60 * 1_000;
 
 /// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
 /// these are divided between page and tail.
 #[derive(Clone, Debug, Default, Eq)]
 pub(crate) struct RecentOps {
-    page: Page,
+    segment: OpIdSegment,
     /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the page.
     tail: Vec<RecentOp>,
     /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
@@ -54,17 +54,17 @@ pub(crate) struct RecentOps {
 
 impl PartialEq for RecentOps {
     fn eq(&self, other: &Self) -> bool {
-        let is_same = self.tail == other.tail && self.page == other.page;
+        let is_same = self.tail == other.tail && self.segment == other.segment;
         self.dedup_horizon_ms == other.dedup_horizon_ms && (is_same || self.iter().eq(other.iter()))
     }
 }
 
 impl RecentOps {
     /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
-    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, dedup_horizon_ms: u64) -> Option<Self> {
-        let page = Page::decode(page)?;
+    pub(crate) fn from_parts(segment: Bytes, tail: Vec<RecentOp>, dedup_horizon_ms: u64) -> Option<Self> {
+        let segment = OpIdSegment::decode(segment)?;
         tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
-            page,
+            segment,
             tail,
             dedup_horizon_ms,
         })
@@ -80,27 +80,27 @@ impl RecentOps {
 
     /// Returns the encoded page, which is empty if there is none, and the tail.
     pub(crate) fn parts(&self) -> (&Bytes, &[RecentOp]) {
-        (self.page.bytes(), &self.tail)
+        (self.segment.bytes(), &self.tail)
     }
 
     /// Replaces the page by equal bytes in another buffer.
     pub(crate) fn reuse_buffer(&mut self, bytes: Bytes) {
-        self.page.reuse_buffer(bytes);
+        self.segment.reuse_buffer(bytes);
     }
 
     /// Returns an upper bound of the number of ids.
     pub(crate) fn len(&self) -> usize {
-        self.page.len() + self.tail.len()
+        self.segment.len() + self.tail.len()
     }
 
     /// Returns all operations, ascending by hash.
     pub(crate) fn iter(&self) -> impl Iterator<Item = RecentOp> {
-        let mut page = self.page.iter().peekable();
+        let mut segment = self.segment.iter().peekable();
         let mut tail = self.tail.iter().peekable();
         iter::from_fn(move || {
             let next = tail.peek().map(|entry| entry.op);
-            page.next_if(|entry| Some(entry.op) == next);
-            page.next_if(|entry| next.is_none_or(|next| entry.op < next))
+            segment.next_if(|entry| Some(entry.op) == next);
+            segment.next_if(|entry| next.is_none_or(|next| entry.op < next))
                 .or_else(|| tail.next().copied())
         })
     }
@@ -108,7 +108,7 @@ impl RecentOps {
     pub(crate) fn find(&self, op: OpHash) -> Option<RecentOp> {
         match self.tail.binary_search_by(|entry| entry.op.cmp(&op)) {
             Ok(index) => Some(self.tail[index]),
-            Err(_) => self.page.find(op),
+            Err(_) => self.segment.find(op),
         }
     }
 
@@ -118,8 +118,8 @@ impl RecentOps {
 
     /// True if an operation that is not found may have been dropped.
     pub(crate) fn may_have_evicted(&self, target: DatedOp) -> bool {
-        let paged = self.page.iter_from(target.op);
-        let later = paged.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
+        let in_segment = self.segment.iter_from(target.op);
+        let later = in_segment.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
         let mut entry = later.chain(self.tail.iter().copied());
         target.at_ms <= self.dedup_horizon_ms || entry.any(|entry| entry.dated_op().subsumes(target))
     }
@@ -127,8 +127,8 @@ impl RecentOps {
     /// Removes an operation because it has a live version. Returns true if it was listed.
     pub(crate) fn remove(&mut self, op: OpHash) -> bool {
         let is_listed = self.contains(op);
-        if self.page.find(op).is_some() {
-            self.unpack_page();
+        if self.segment.find(op).is_some() {
+            self.unpack_segment();
         }
         self.tail.retain(|entry| entry.op != op);
         is_listed
@@ -142,17 +142,17 @@ impl RecentOps {
         if now_ms != 0 {
             return issued_ms;
         }
-        let paged = self.page.time_range_ms().map(|(_, newest)| newest);
+        let in_segment = self.segment.time_range_ms().map(|(_, newest)| newest);
         let times = self.tail.iter().map(|entry| entry.at_ms);
-        times.chain(paged).fold(issued_ms, u64::max)
+        times.chain(in_segment).fold(issued_ms, u64::max)
     }
 
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
     pub(crate) fn evict_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
-        let times = self.page.time_range_ms();
-        if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
-            self.unpack_page();
+        let times = self.segment.time_range_ms();
+        if times.is_some_and(|(oldest, _)| oldest.saturating_add(SEGMENT_GRACE_MS) < since) {
+            self.unpack_segment();
         }
         let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
         self.dedup_horizon_ms = forgotten.fold(self.dedup_horizon_ms, |at, entry| at.max(entry.at_ms));
@@ -160,18 +160,18 @@ impl RecentOps {
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
     pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
-        if self.page.is_empty() && !theirs.page.is_empty() {
+        if self.segment.is_empty() && !theirs.segment.is_empty() {
             // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
-            self.page = theirs.page.clone();
+            self.segment = theirs.segment.clone();
             for entry in ours {
                 self.insert(entry);
             }
             return true;
         }
-        let page = (self.page != theirs.page).then(|| theirs.page.iter());
+        let segment = (self.segment != theirs.segment).then(|| theirs.segment.iter());
         let mut changed = false;
-        for entry in page
+        for entry in segment
             .into_iter()
             .flatten()
             .chain(theirs.tail.iter().copied())
@@ -190,9 +190,9 @@ impl RecentOps {
                 mem::replace(existing, merged) != merged
             }
             Err(index) => {
-                let paged = self.page.find(entry.op);
-                let merged = paged.map_or(entry, |existing| existing.merged(entry));
-                let is_new = paged != Some(merged);
+                let in_segment = self.segment.find(entry.op);
+                let merged = in_segment.map_or(entry, |existing| existing.merged(entry));
+                let is_new = in_segment != Some(merged);
                 if is_new {
                     self.tail.insert(index, merged);
                 }
@@ -234,31 +234,31 @@ impl RecentOps {
             ops.extend(table);
             ops.sort_by_key(|entry| entry.op);
         }
-        self.page = Page::of(&ops, unlisted_ms);
+        self.segment = OpIdSegment::of(&ops, unlisted_ms);
         self.tail = Vec::new();
     }
 
     /// The ids themselves decide when a flush is due, not their number. So replicas flush at the same write
     /// even if they have come by different ways, and then have equal pages again.
     fn is_flush_due(&self) -> bool {
-        if self.page.is_empty() {
-            return self.tail.len() >= PAGE_OPS_MIN;
+        if self.segment.is_empty() {
+            return self.tail.len() >= SEGMENT_OPS_MIN;
         }
         // Each write stores the tail, and each flush the page. Their sum is least near the square root.
-        let interval = self.page.len().isqrt().next_power_of_two();
+        let interval = self.segment.len().isqrt().next_power_of_two();
         let ends_tail = |entry: &RecentOp| entry.op.is_sampled_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
     /// Moves the ids of the page into the tail.
-    fn unpack_page(&mut self) {
+    fn unpack_segment(&mut self) {
         self.tail = self.iter().collect();
-        self.page = Page::default();
+        self.segment = OpIdSegment::default();
     }
 
     /// True if this list may have dropped `entry`, and the next flush would drop it again.
     fn is_past_retention(&self, entry: RecentOp) -> bool {
-        let unlisted_ms = self.page.evicted_up_to_ms();
+        let unlisted_ms = self.segment.evicted_up_to_ms();
         unlisted_ms.is_some_and(|ms| entry.at_ms <= ms) && self.may_have_evicted(entry.dated_op())
     }
 }

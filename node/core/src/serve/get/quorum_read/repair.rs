@@ -21,7 +21,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use super::{FetchResult, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     effect::{
-        event::{Event, Mark},
+        event::{Event, CoveragePoint},
         notice::RepairFailure,
     },
     model::{
@@ -117,7 +117,7 @@ impl ReadOp {
         }
         if blocking {
             if !self.fallbacks.is_empty() {
-                cx.out.event(Event::Covered(Mark::ReadOutranFallback));
+                cx.out.event(Event::Covered(CoveragePoint::ReadOutranFallback));
             }
             self.phase = ReadPhase::Repairing {
                 merged,

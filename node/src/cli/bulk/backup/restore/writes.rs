@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{ErrorCode, PAGE_WRITES_MAX};
+use quorate_wire::{ErrorCode, BATCH_WRITES_MAX};
 use tokio::task::{JoinError, JoinSet, yield_now};
 
 use super::counts::RestoreCounts;
@@ -11,7 +11,7 @@ use crate::cli::{
         backup::totals::BackupTotals,
         batcher::KEYS_IN_PROGRESS,
         checkpoint::Checkpoint,
-        pager::{CHUNK_BYTES, BatchCandidate, Paged, Pager},
+        write_batches::{CHUNK_BYTES, BatchCandidate, BatchResult, BatchWriter},
         record::{BulkRecord, RecordResult, RecordWriter},
         tally::BulkTally,
     },
@@ -31,7 +31,7 @@ pub(super) struct RestoreWrites<'a> {
     /// The number of records read, including those that are not selected.
     scanned: usize,
     /// The task that sends the pages of the previous chunk.
-    paging: JoinSet<Vec<(BulkRecord, Paged)>>,
+    batch_task: JoinSet<Vec<(BulkRecord, BatchResult)>>,
     single_writes: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
     single_bytes: u64,
 }
@@ -49,7 +49,7 @@ impl<'a> RestoreWrites<'a> {
             chunk: Vec::new(),
             chunk_bytes: 0,
             scanned: 0,
-            paging: JoinSet::new(),
+            batch_task: JoinSet::new(),
             single_writes: JoinSet::new(),
             single_bytes: 0,
         }
@@ -83,12 +83,12 @@ impl<'a> RestoreWrites<'a> {
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         self.scanned += 1;
-        if self.scanned.is_multiple_of(PAGE_WRITES_MAX) {
+        if self.scanned.is_multiple_of(BATCH_WRITES_MAX) {
             // The backup is read on the thread that also runs the requests.
             yield_now().await;
             // Keys remember operation ids only for a while, so retries cannot wait for a full chunk.
-            let ended = self.paging.try_join_next();
-            self.collect_pages(ended, counts, totals).await?;
+            let ended = self.batch_task.try_join_next();
+            self.collect_batches(ended, counts, totals).await?;
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl<'a> RestoreWrites<'a> {
         let records = std::mem::take(&mut self.chunk);
         self.chunk_bytes = 0;
         let (writer, tally) = (self.writer.clone(), self.tally.clone());
-        self.paging.spawn(async move {
+        self.batch_task.spawn(async move {
             let candidates = records
                 .iter()
                 .enumerate()
@@ -123,14 +123,14 @@ impl<'a> RestoreWrites<'a> {
                     bytes: record.memory_bytes(),
                 })
                 .collect();
-            let pager = Pager {
+            let batch_writer = BatchWriter {
                 client: &writer.client,
                 bucket: &writer.bucket,
                 tally: &tally,
                 keys_max: KEYS_IN_PROGRESS.into(),
             };
-            let put = |position: usize| writer.put_for_page(&records[position]);
-            let results = pager.write(records.len(), candidates, put).await;
+            let put = |position: usize| writer.put_for_batch(&records[position]);
+            let results = batch_writer.write(records.len(), candidates, put).await;
             records.into_iter().zip(results).collect()
         });
     }
@@ -141,14 +141,14 @@ impl<'a> RestoreWrites<'a> {
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
-        let ended = self.paging.join_next().await;
-        self.collect_pages(ended, counts, totals).await
+        let ended = self.batch_task.join_next().await;
+        self.collect_batches(ended, counts, totals).await
     }
 
     /// Counts the records that a chunk's pages have written, and starts a task for each of the others.
-    async fn collect_pages(
+    async fn collect_batches(
         &mut self,
-        ended: Option<Result<Vec<(BulkRecord, Paged)>, JoinError>>,
+        ended: Option<Result<Vec<(BulkRecord, BatchResult)>, JoinError>>,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
@@ -158,9 +158,9 @@ impl<'a> RestoreWrites<'a> {
         let mut results =
             ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         // Retries go before first attempts.
-        results.sort_by_key(|(_, result)| *result == Paged::Pending(None));
+        results.sort_by_key(|(_, result)| *result == BatchResult::Pending(None));
         for (record, result) in results {
-            let Paged::Pending(retry_id) = result else {
+            let BatchResult::Pending(retry_id) = result else {
                 counts.record(Ok((record, Ok(RecordResult::Added))), totals)?;
                 continue;
             };

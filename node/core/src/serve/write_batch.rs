@@ -17,7 +17,7 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    PAGE_WRITES_MAX, PageOutcome, PageReply, PageRequest, Response, UpdateKind, WriteRequest,
+    BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest, Response, UpdateKind, WriteRequest,
 };
 
 use self::absence_check::AbsenceCheck;
@@ -53,11 +53,11 @@ const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 /// The first pause before records are sent again.
 const RESEND_PAUSE: Duration = Duration::from_millis(500);
 
-const _: () = assert!(PAGE_WRITES_MAX <= HANDOFF_RECORDS_MAX);
+const _: () = assert!(BATCH_WRITES_MAX <= HANDOFF_RECORDS_MAX);
 
 /// One write of a page.
 #[derive(Debug)]
-struct Entry {
+struct BatchEntry {
     /// The position in the request.
     position: usize,
     write: EventualWrite,
@@ -72,7 +72,7 @@ struct Entry {
     record: bytes::Bytes,
 }
 
-impl Entry {
+impl BatchEntry {
     /// Returns `None` if the write cannot be part of a page.
     fn new(
         cx: &Cx<'_>,
@@ -136,7 +136,7 @@ impl Entry {
 }
 
 #[derive(Debug)]
-enum PagePhase {
+enum BatchPhase {
     /// The replicas look for the keys. Their answers are too old from this instant on.
     CheckingAbsence(AbsenceCheck, Instant),
     /// The local replica has yet to create or reject this many versions.
@@ -145,16 +145,16 @@ enum PagePhase {
 }
 
 #[derive(Debug)]
-struct PageOp {
+struct WriteBatchOp {
     handle: OpHandle,
     origin: Origin,
     /// The number of writes in the request.
     count: usize,
     /// In the order of their keys.
-    entries: Vec<Entry>,
+    entries: Vec<BatchEntry>,
     /// For each replica, the indexes of the entries that the current step concerns.
     entries_by_node: LiteMap<NodeId, Vec<usize>>,
-    phase: PagePhase,
+    phase: BatchPhase,
     lookups: Gather<FindAbsent, ()>,
     copies: Gather<Handoff, ()>,
     /// The jobs of the local replica that have not ended.
@@ -170,14 +170,14 @@ pub(super) fn begin(
     operations: &mut Operations,
     origin: Origin,
     principal: &Principal,
-    request: PageRequest,
+    request: WriteBatchRequest,
 ) {
     let count = request.writes.len();
     let mut entries = Vec::with_capacity(count);
     for (position, write) in request.writes.into_iter().enumerate() {
         // Access was checked only for the page's bucket.
         if write.bucket == request.bucket {
-            entries.extend(Entry::new(cx, principal, position, write));
+            entries.extend(BatchEntry::new(cx, principal, position, write));
         }
     }
     entries.sort_by(|left, right| left.write.record_key.cmp(&right.write.record_key));
@@ -185,26 +185,26 @@ pub(super) fn begin(
     let handle = cx.out.new_handle();
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
     // A page counts as one request, but costs a scan and many writes.
-    let has_capacity = operations.handles_of_type::<PageOp>().len() < cx.limits.scans_max;
+    let has_capacity = operations.handles_of_type::<WriteBatchOp>().len() < cx.limits.scans_max;
     let lookup = has_capacity.then(|| AbsenceCheck::start(cx, handle, keys.collect()));
     let Some(lookup) = lookup.flatten() else {
-        let outcomes = vec![PageOutcome::Skipped; count];
+        let outcomes = vec![BatchWriteOutcome::Skipped; count];
         cx.reply(
             origin,
-            Response::Page(PageReply {
+            Response::WriteBatch(WriteBatchReply {
                 outcomes,
                 replicas: Vec::new(),
             }),
         );
         return;
     };
-    let mut op = PageOp {
+    let mut op = WriteBatchOp {
         handle,
         origin,
         count,
         entries_by_node: entries_by_node(&entries),
         entries,
-        phase: PagePhase::CheckingAbsence(lookup, cx.now.mono + READ_AGE_MAX),
+        phase: BatchPhase::CheckingAbsence(lookup, cx.now.mono + READ_AGE_MAX),
         lookups: Gather::new(handle),
         copies: Gather::secondary(handle),
         open_jobs: 0,
@@ -223,15 +223,15 @@ pub(super) fn begin(
 
 /// Ends all pages, because this node's records are quarantined.
 pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
-    for handle in operations.handles_of_type::<PageOp>() {
-        if let Some(page) = operations.get::<PageOp>(handle) {
-            let flow = page.abandon(cx);
+    for handle in operations.handles_of_type::<WriteBatchOp>() {
+        if let Some(batch) = operations.get::<WriteBatchOp>(handle) {
+            let flow = batch.abandon(cx);
             operations.reschedule_or_remove(handle, flow);
         }
     }
 }
 
-fn entries_by_node(entries: &[Entry]) -> LiteMap<NodeId, Vec<usize>> {
+fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
     let mut entries_by_node: LiteMap<_, Vec<_>> = LiteMap::new();
     for (index, entry) in entries
         .iter()
@@ -245,9 +245,9 @@ fn entries_by_node(entries: &[Entry]) -> LiteMap<NodeId, Vec<usize>> {
     entries_by_node
 }
 
-impl PageOp {
+impl WriteBatchOp {
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        if matches!(self.phase, PagePhase::CheckingAbsence(..)) {
+        if matches!(self.phase, BatchPhase::CheckingAbsence(..)) {
             if let Some((node, absent)) = self.lookups.accept(cx, reply) {
                 self.lookups.record(node, ());
                 for (index, is_absent) in self.entries_by_node[&node].iter().zip(absent) {
@@ -276,30 +276,30 @@ impl PageOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let reaches = |node| cx.cluster.reaches(node);
         match self.phase {
-            PagePhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
-            PagePhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
+            BatchPhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
+            BatchPhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
-                if is_complete || self.has_waited_enough(cx, Entry::has_read_quorum) {
+                if is_complete || self.has_waited_enough(cx, BatchEntry::has_read_quorum) {
                     cx.batch_jobs(|cx| self.create_versions(cx));
                     return self.advance(cx);
                 }
             }
-            PagePhase::CreatingVersions(0) => {
+            BatchPhase::CreatingVersions(0) => {
                 self.replicate(cx);
                 return self.advance(cx);
             }
-            PagePhase::Replicating => {
+            BatchPhase::Replicating => {
                 let is_complete = self.open_jobs == 0 && !self.copies.pending().any(reaches);
-                if is_complete || self.has_waited_enough(cx, Entry::has_write_quorum) {
+                if is_complete || self.has_waited_enough(cx, BatchEntry::has_write_quorum) {
                     return self.finish(cx);
                 }
             }
-            PagePhase::CheckingAbsence(..) | PagePhase::CreatingVersions(_) => {}
+            BatchPhase::CheckingAbsence(..) | BatchPhase::CreatingVersions(_) => {}
         }
         self.wait()
     }
 
-    fn has_waited_enough(&mut self, cx: &Cx<'_>, has_quorum: fn(&Entry) -> bool) -> bool {
+    fn has_waited_enough(&mut self, cx: &Cx<'_>, has_quorum: fn(&BatchEntry) -> bool) -> bool {
         if self.stragglers_until.is_none()
             && self
                 .entries
@@ -314,7 +314,7 @@ impl PageOp {
 
     /// Creates the versions. The keys are idle and need no read, so no job can be left waiting in a queue.
     fn create_versions(&mut self, cx: &mut Cx<'_>) {
-        let PagePhase::CheckingAbsence(lookup, _) = &self.phase else {
+        let BatchPhase::CheckingAbsence(lookup, _) = &self.phase else {
             return;
         };
         for (number, entry) in (0..).zip(&mut self.entries) {
@@ -340,12 +340,12 @@ impl PageOp {
             entry.acks.clear();
         }
         self.stragglers_until = None;
-        self.phase = PagePhase::CreatingVersions(self.open_jobs);
+        self.phase = BatchPhase::CreatingVersions(self.open_jobs);
     }
 
     fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &JobResult) {
         let entry = &mut self.entries[index];
-        if let PagePhase::CreatingVersions(left) = &mut self.phase
+        if let BatchPhase::CreatingVersions(left) = &mut self.phase
             && entry.record.is_empty()
         {
             *left -= 1;
@@ -378,7 +378,7 @@ impl PageOp {
     }
 
     fn replicate(&mut self, cx: &mut Cx<'_>) {
-        self.phase = PagePhase::Replicating;
+        self.phase = BatchPhase::Replicating;
         self.entries_by_node = entries_by_node(&self.entries);
         for (node, indexes) in self
             .entries_by_node
@@ -414,8 +414,8 @@ impl PageOp {
     }
 
     fn finish(&self, cx: &mut Cx<'_>) -> Flow {
-        let mut outcomes = vec![PageOutcome::Skipped; self.count];
-        let has_versions = !matches!(self.phase, PagePhase::CheckingAbsence(..));
+        let mut outcomes = vec![BatchWriteOutcome::Skipped; self.count];
+        let has_versions = !matches!(self.phase, BatchPhase::CheckingAbsence(..));
         for entry in self
             .entries
             .iter()
@@ -427,11 +427,11 @@ impl PageOp {
                     .iter()
                     .filter_map(|node| self.entries_by_node.find_index(node).ok());
                 (
-                    PageOutcome::Written(holders.collect()),
+                    BatchWriteOutcome::Written(holders.collect()),
                     AckState::Acknowledged,
                 )
             } else {
-                (PageOutcome::Unknown, AckState::Unacknowledged)
+                (BatchWriteOutcome::Unknown, AckState::Unacknowledged)
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
@@ -445,24 +445,24 @@ impl PageOp {
             .collect();
         cx.finish(
             self.origin,
-            Response::Page(PageReply { outcomes, replicas }),
+            Response::WriteBatch(WriteBatchReply { outcomes, replicas }),
         )
     }
 }
 
-impl Operation for PageOp {
+impl Operation for WriteBatchOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Notice(Notice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, &done);
                 // Checking all quorums after every job would take quadratic time.
-                if matches!(self.phase, PagePhase::Replicating) && self.open_jobs > 0 {
+                if matches!(self.phase, BatchPhase::Replicating) && self.open_jobs > 0 {
                     return self.wait();
                 }
             }
             Input::Notice(notice) => {
-                if let PagePhase::CheckingAbsence(lookup, _) = &mut self.phase
+                if let BatchPhase::CheckingAbsence(lookup, _) = &mut self.phase
                     && lookup.on_notice(cx, notice)
                 {
                     // `mint` checks this node's own answer, at the last moment.
@@ -474,7 +474,7 @@ impl Operation for PageOp {
             }
             Input::Timeout if self.deadline <= cx.now.mono => return self.finish(cx),
             Input::Timeout => self.copies.resend_if_due(cx),
-            Input::Cancel if matches!(self.phase, PagePhase::CheckingAbsence(..)) => {
+            Input::Cancel if matches!(self.phase, BatchPhase::CheckingAbsence(..)) => {
                 return self.finish(cx);
             }
             Input::ConfigChanged => return self.abandon(cx),
@@ -488,8 +488,8 @@ impl Operation for PageOp {
             .stragglers_until
             .map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
-            PagePhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
-            PagePhase::CreatingVersions(_) | PagePhase::Replicating => self.copies.wait(until),
+            BatchPhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
+            BatchPhase::CreatingVersions(_) | BatchPhase::Replicating => self.copies.wait(until),
         }
     }
 

@@ -7,21 +7,21 @@
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_client::{Client, OpId, Put, raw};
 use quorate_ring::{Partition, Ring, Token};
-use quorate_wire::{BucketInfo, ErrorCode, Mode, Name, PAGE_WRITES_MAX, PageOutcome};
+use quorate_wire::{BucketInfo, ErrorCode, Mode, Name, BATCH_WRITES_MAX, BatchWriteOutcome};
 
 use super::tally::BulkTally;
 
 /// A chunk ends with the item that brings it to this much memory. One is written while the next is read.
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
 /// The largest page. A larger item gains nothing from sharing its messages.
-const PAGE_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 /// The rest of a chunk is not sent after this many pages in a row have written nothing, as in a repeated
 /// import.
-const FUTILE_PAGES_MAX: usize = 16;
+const NOOP_BATCHES_MAX: usize = 16;
 
 /// What has become of one item of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Paged {
+pub(super) enum BatchResult {
     Written,
     /// The caller must write the item. If its page may have been applied, the write is a retry with this id.
     Pending(Option<OpId>),
@@ -36,7 +36,7 @@ pub(super) struct BatchCandidate<'a> {
 }
 
 /// Sends the pages of one bucket.
-pub(super) struct Pager<'a> {
+pub(super) struct BatchWriter<'a> {
     pub(super) client: &'a Client,
     pub(super) bucket: &'a BucketInfo,
     /// Counts the items that pages have written.
@@ -45,7 +45,7 @@ pub(super) struct Pager<'a> {
     pub(super) keys_max: usize,
 }
 
-impl Pager<'_> {
+impl BatchWriter<'_> {
     /// Writes the candidates among the `count` items of a chunk, and returns the result for each item. The
     /// candidates must have distinct keys. `put` returns the first attempt for the item at a position.
     pub(super) async fn write(
@@ -53,11 +53,11 @@ impl Pager<'_> {
         count: usize,
         mut candidates: Vec<BatchCandidate<'_>>,
         put: impl Fn(usize) -> Option<(Put, OpId)>,
-    ) -> Vec<Paged> {
-        let mut results = vec![Paged::Pending(None); count];
-        candidates.retain(|candidate| candidate.bytes <= PAGE_BYTES);
+    ) -> Vec<BatchResult> {
+        let mut results = vec![BatchResult::Pending(None); count];
+        candidates.retain(|candidate| candidate.bytes <= BATCH_BYTES);
         if candidates.len() < 2
-            || self.keys_max < PAGE_WRITES_MAX
+            || self.keys_max < BATCH_WRITES_MAX
             || self.bucket.mode == Mode::Strong
             || self.bucket.site_count() > 1
         {
@@ -67,21 +67,21 @@ impl Pager<'_> {
         let Ok(info) = raw::ring(self.client).await else {
             return results;
         };
-        let mut pages = self.group_by_replicas(&info.ring, candidates).into_iter();
+        let mut batches = self.group_by_replicas(&info.ring, candidates).into_iter();
         let mut running = FuturesUnordered::new();
         let mut noop_batches = 0;
         loop {
-            while running.len() < self.keys_max / PAGE_WRITES_MAX
-                && noop_batches < FUTILE_PAGES_MAX
-                && let Some(page) = pages.next()
+            while running.len() < self.keys_max / BATCH_WRITES_MAX
+                && noop_batches < NOOP_BATCHES_MAX
+                && let Some(batch) = batches.next()
             {
-                let (puts, sent): (Vec<_>, Vec<_>) = page
+                let (puts, sent): (Vec<_>, Vec<_>) = batch
                     .into_iter()
                     .filter_map(|position| put(position).map(|(put, id)| (put, (position, id))))
                     .unzip();
                 running.push(async {
                     (
-                        raw::write_page(self.client, &self.bucket.name, puts).await,
+                        raw::write_batch(self.client, &self.bucket.name, puts).await,
                         sent,
                     )
                 });
@@ -91,26 +91,26 @@ impl Pager<'_> {
             };
             noop_batches += 1;
             let outcomes = reply.unwrap_or_else(|error| {
-                noop_batches = FUTILE_PAGES_MAX;
+                noop_batches = NOOP_BATCHES_MAX;
                 let outcome = if error.code() == ErrorCode::UnknownOutcome {
-                    PageOutcome::Unknown
+                    BatchWriteOutcome::Unknown
                 } else {
-                    PageOutcome::Skipped
+                    BatchWriteOutcome::Skipped
                 };
                 vec![outcome; sent.len()]
             });
             for ((position, id), outcome) in sent.into_iter().zip(outcomes) {
                 results[position] = match outcome {
-                    PageOutcome::Written(_) => {
+                    BatchWriteOutcome::Written(_) => {
                         noop_batches = 0;
                         self.tally.add_done(1);
-                        Paged::Written
+                        BatchResult::Written
                     }
-                    PageOutcome::Skipped => Paged::Pending(None),
-                    PageOutcome::Unknown => {
+                    BatchWriteOutcome::Skipped => BatchResult::Pending(None),
+                    BatchWriteOutcome::Unknown => {
                         // Keys remember operation ids only for a while, so the retry should follow soon.
-                        pages = Vec::new().into_iter();
-                        Paged::Pending(Some(id))
+                        batches = Vec::new().into_iter();
+                        BatchResult::Pending(Some(id))
                     }
                 };
             }
@@ -137,19 +137,19 @@ impl Pager<'_> {
             })
             .collect();
         placed.sort_unstable_by_key(|(nodes, token, candidate)| (*nodes, *token, candidate.key));
-        let mut pages = Vec::new();
+        let mut batches = Vec::new();
         for group in placed.chunk_by(|left, right| left.0 == right.0) {
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let (mut batch, mut bytes) = (Vec::new(), 0);
             for (_, _, candidate) in group {
                 bytes += candidate.bytes;
-                if bytes > PAGE_BYTES || page.len() == PAGE_WRITES_MAX {
-                    pages.push(std::mem::take(&mut page));
+                if bytes > BATCH_BYTES || batch.len() == BATCH_WRITES_MAX {
+                    batches.push(std::mem::take(&mut batch));
                     bytes = candidate.bytes;
                 }
-                page.push(candidate.position);
+                batch.push(candidate.position);
             }
-            pages.push(page);
+            batches.push(batch);
         }
-        pages
+        batches
     }
 }

@@ -31,7 +31,7 @@ const RECORD_BYTES: usize = 28;
 
 /// The open mark file, which stores the number of the last durable commit.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct CommitMarker {
     file: File,
     slot: u64,
     dirty: bool,
@@ -44,14 +44,14 @@ pub(super) struct Mark {
 
 /// What was read from an existing mark file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MarkContent {
+pub(super) enum MarkerContent {
     /// The last commit known to have been durable.
     Sequence(u64),
     /// Neither of the file's two copies of the commit number can be read.
     Corrupt,
 }
 
-impl Mark {
+impl CommitMarker {
     /// Creates a mark file with commit number zero. Syncs the file, but not its directory entry.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
@@ -61,22 +61,22 @@ impl Mark {
             .truncate(true)
             .open(path)?;
         file.set_len(2 * SLOT_BYTES)?;
-        let mut mark = Self {
+        let mut marker = Self {
             file,
             slot: 0,
             dirty: false,
             last_sequence: 0,
             meta_hash: None,
         };
-        mark.write(0)?;
-        mark.write(0)?;
-        mark.file.sync_all()?;
-        mark.dirty = false;
-        Ok(mark)
+        marker.write(0)?;
+        marker.write(0)?;
+        marker.file.sync_all()?;
+        marker.dirty = false;
+        Ok(marker)
     }
 
     /// Opens an existing mark file, and reads the commit number in it.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, MarkContent)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, MarkerContent)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read_slot(&file, 0), read_slot(&file, 1)];
         let found = slots.iter().flatten().max().copied();
@@ -84,8 +84,8 @@ impl Mark {
         // newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let meta_hash = found.and_then(|(_, hash)| hash);
-        let found = found.map_or(MarkContent::Corrupt, |(sequence, _)| {
-            MarkContent::Sequence(sequence)
+        let found = found.map_or(MarkerContent::Corrupt, |(sequence, _)| {
+            MarkerContent::Sequence(sequence)
         });
         Ok((
             Self {
@@ -127,7 +127,7 @@ impl Mark {
     }
 }
 
-/// Returns the commit number and the [hash](Mark::meta_hash) in a slot, if the slot is intact.
+/// Returns the commit number and the [hash](CommitMarker::meta_hash) in a slot, if the slot is intact.
 fn read_slot(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
     let mut record = [0; RECORD_BYTES];
     file.read_exact_at(&mut record, slot * SLOT_BYTES).ok()?;
@@ -151,12 +151,12 @@ mod tests {
     fn the_last_mark_written_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
-        let mut mark = Mark::create(&path).unwrap();
+        let mut marker = CommitMarker::create(&path).unwrap();
         for sequence in 1..8 {
-            mark.write(sequence).unwrap();
-            let (reopened, found) = Mark::open(&path).unwrap();
-            assert_eq!(found, MarkContent::Sequence(sequence));
-            mark = reopened;
+            marker.write(sequence).unwrap();
+            let (reopened, found) = CommitMarker::open(&path).unwrap();
+            assert_eq!(found, MarkerContent::Sequence(sequence));
+            marker = reopened;
         }
     }
 
@@ -164,20 +164,20 @@ mod tests {
     fn one_torn_slot_leaves_the_other() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
-        let mut mark = Mark::create(&path).unwrap();
-        mark.write(1).unwrap();
-        mark.write(2).unwrap();
+        let mut marker = CommitMarker::create(&path).unwrap();
+        marker.write(1).unwrap();
+        marker.write(2).unwrap();
         corrupt_slot(&path, 1);
-        let (mut mark, found) = Mark::open(&path).unwrap();
-        assert_eq!(found, MarkContent::Sequence(1));
-        mark.write(3).unwrap();
+        let (mut marker, found) = CommitMarker::open(&path).unwrap();
+        assert_eq!(found, MarkerContent::Sequence(1));
+        marker.write(3).unwrap();
         assert_eq!(
-            read_slot(&mark.file, 0),
+            read_slot(&marker.file, 0),
             Some((1, None)),
             "the good slot was overwritten"
         );
         corrupt_slot(&path, 0);
         corrupt_slot(&path, 1);
-        assert_eq!(Mark::open(&path).unwrap().1, MarkContent::Corrupt);
+        assert_eq!(CommitMarker::open(&path).unwrap().1, MarkerContent::Corrupt);
     }
 }

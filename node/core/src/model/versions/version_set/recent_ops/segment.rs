@@ -46,17 +46,17 @@ impl RecentOp {
 
 /// A set of operations. A clone shares the bytes.
 #[derive(Clone, Debug, Default, Eq)]
-pub(super) struct Page {
+pub(super) struct OpIdSegment {
     bytes: Bytes,
 }
 
-impl PartialEq for Page {
+impl PartialEq for OpIdSegment {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(&raw const *self.bytes, &raw const *other.bytes) || self.bytes == other.bytes
     }
 }
 
-impl Page {
+impl OpIdSegment {
     /// Encodes operations that ascend strictly by hash. There must be at least one.
     pub(super) fn of(ops: &[RecentOp], evicted_ms: u64) -> Self {
         let times = || ops.iter().map(|recent| recent.at_ms);
@@ -80,13 +80,13 @@ impl Page {
         if bytes.is_empty() {
             return Some(Self::default());
         }
-        let page = Self { bytes };
-        page.time_range_ms()
+        let segment = Self { bytes };
+        segment.time_range_ms()
             .filter(|(oldest, newest)| oldest <= newest)?;
-        let is_whole = page.entries().len().is_multiple_of(page.entry_bytes());
-        let hashes = page.entries().chunks_exact(page.entry_bytes());
+        let is_whole = segment.entries().len().is_multiple_of(segment.entry_bytes());
+        let hashes = segment.entries().chunks_exact(segment.entry_bytes());
         let is_sorted = hashes.map(hash_of).is_sorted_by(|a, b| a < b);
-        (is_whole && is_sorted).then_some(page)
+        (is_whole && is_sorted).then_some(segment)
     }
 
     pub(super) const fn bytes(&self) -> &Bytes {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_core::model::versions::{Context, ContextKey};
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
-    ErrorBody, ErrorCode, PageOutcome, PageReply, PageRequest, Request, Response, WriteReply,
+    ErrorBody, ErrorCode, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest, Request, Response, WriteReply,
 };
 
 use crate::{
@@ -26,9 +26,9 @@ pub(crate) const CHANCE_PER_RING_CHANGE: u32 = 150_000;
 
 /// The pages of a run.
 #[derive(Debug)]
-pub struct PageClients {
+pub struct BatchWriters {
     /// The pages that have no reply yet, by the serial numbers of their requests.
-    in_flight: BTreeMap<u64, OpenPage>,
+    in_flight: BTreeMap<u64, PendingBatch>,
     /// The write of each version that any node has created, in order.
     pub(crate) applied: Vec<OpIndex>,
     /// How many writes pages have applied or may have applied, and what has raced with them.
@@ -37,13 +37,13 @@ pub struct PageClients {
 }
 
 #[derive(Debug)]
-struct OpenPage {
+struct PendingBatch {
     attempts: Vec<Attempt>,
-    /// The length of [`PageClients::applied`] when the page was sent.
+    /// The length of [`BatchWriters::applied`] when the page was sent.
     applied_before: usize,
 }
 
-impl PageClients {
+impl BatchWriters {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             in_flight: BTreeMap::new(),
@@ -56,16 +56,16 @@ impl PageClients {
 
 impl World {
     /// Sends a page of new and used keys, with this chance per million.
-    pub(crate) fn maybe_write_page(&mut self, chance: u32) {
-        if !self.faults_on || self.options.workload.paged_keys == 0 || !self.pages.rng.chance(chance) {
+    pub(crate) fn maybe_write_batch(&mut self, chance: u32) {
+        if !self.faults_on || self.options.workload.batch_keys == 0 || !self.batch_writers.rng.chance(chance) {
             return;
         }
-        let client = self.pages.rng.index(self.options.workload.clients);
-        let mut node = self.pages.rng.index(self.processes.len());
+        let client = self.batch_writers.rng.index(self.options.workload.clients);
+        let mut node = self.batch_writers.rng.index(self.processes.len());
         let mut writes = Vec::new();
-        for _ in 0..=self.pages.rng.index(8) {
+        for _ in 0..=self.batch_writers.rng.index(8) {
             let key = self
-                .pages
+                .batch_writers
                 .rng
                 .chance(400_000)
                 .then(|| self.workload.take_reserved_key())
@@ -78,13 +78,13 @@ impl World {
                 &self.read_oracle,
             ));
             let Some(key) = key else { continue };
-            node = *self.pages.rng.pick(&self.layout.owners[index_of(key)]);
-            if self.pages.rng.chance(400_000) {
+            node = *self.batch_writers.rng.pick(&self.layout.owners[index_of(key)]);
+            if self.batch_writers.rng.chance(400_000) {
                 let rival =
                     self.workload
                         .racing_write(self.now, key, &mut self.history, &self.read_oracle);
                 let arrival = self.network.client_send(self.now);
-                let delay = self.pages.rng.below(5_000_000);
+                let delay = self.batch_writers.rng.below(5_000_000);
                 self.plan_request(rival, arrival.map(|at| at + delay));
             }
         }
@@ -100,15 +100,15 @@ impl World {
         for write in elsewhere {
             self.send_request(write);
         }
-        self.send_page(node, here);
+        self.send_write_batch(node, here);
     }
 
     /// Sends the puts of one client to a node as a page.
-    pub fn send_page(&mut self, node: usize, attempts: Vec<Attempt>) {
+    pub fn send_write_batch(&mut self, node: usize, attempts: Vec<Attempt>) {
         let Some(first) = attempts.first() else {
             return;
         };
-        let mut page = PageRequest {
+        let mut batch = WriteBatchRequest {
             bucket: self.options.bucket().to_owned(),
             writes: Vec::new(),
             timeout_ms: u32::try_from(first.timeout / 1_000_000).expect("budgets are short"),
@@ -118,43 +118,43 @@ impl World {
             let Request::Put(write) = &attempt.request else {
                 panic!("a page consists of puts")
             };
-            page.writes.push(write.clone());
+            batch.writes.push(write.clone());
             self.queue
                 .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
         }
-        let page = self.workload.attempt(
+        let batch = self.workload.attempt(
             first.client,
             node,
             first.timeout,
             Call::Admin,
-            Request::Page(page),
+            Request::WriteBatch(batch),
         );
-        let applied_before = self.pages.applied.len();
-        self.pages.in_flight.insert(
-            page.serial,
-            OpenPage {
+        let applied_before = self.batch_writers.applied.len();
+        self.batch_writers.in_flight.insert(
+            batch.serial,
+            PendingBatch {
                 attempts,
                 applied_before,
             },
         );
-        self.send_request(page);
+        self.send_request(batch);
     }
 
     /// Checks each outcome of a page, and tells its client. Returns false if the request is not such a page.
-    pub(crate) fn check_page_reply(
+    pub(crate) fn check_batch_reply(
         &mut self,
         node: usize,
         config: &ClusterConfig,
         serial: u64,
         response: &Response,
     ) -> bool {
-        let Some(page) = self.pages.in_flight.remove(&serial) else {
+        let Some(batch) = self.batch_writers.in_flight.remove(&serial) else {
             return false;
         };
-        for (position, attempt) in page.attempts.iter().enumerate() {
-            let single = if let Response::Page(reply) = response {
-                if reply.outcomes[position] != PageOutcome::Skipped {
-                    self.count_races(config, &page, attempt);
+        for (position, attempt) in batch.attempts.iter().enumerate() {
+            let single = if let Response::WriteBatch(reply) = response {
+                if reply.outcomes[position] != BatchWriteOutcome::Skipped {
+                    self.count_races(config, &batch, attempt);
                 }
                 self.single_response(attempt, reply, position)
             } else {
@@ -166,12 +166,12 @@ impl World {
         true
     }
 
-    fn count_races(&mut self, config: &ClusterConfig, page: &OpenPage, attempt: &Attempt) {
+    fn count_races(&mut self, config: &ClusterConfig, batch: &PendingBatch, attempt: &Attempt) {
         let Call::Write(index) = attempt.call else {
             panic!("a page consists of writes")
         };
         let key = self.history.op(index).key;
-        let has_rival = self.pages.applied[page.applied_before..]
+        let has_rival = self.batch_writers.applied[batch.applied_before..]
             .iter()
             .any(|other| *other != index && self.history.op(*other).key == key);
         for (name, applies) in [
@@ -179,15 +179,15 @@ impl World {
             ("paged_writes_with_rival", has_rival),
             ("paged_writes_in_ring_change", config.phase != Phase::Stable),
         ] {
-            *self.pages.counts.entry(name).or_default() += u64::from(applies);
+            *self.batch_writers.counts.entry(name).or_default() += u64::from(applies);
         }
     }
 
-    fn single_response(&self, attempt: &Attempt, reply: &PageReply, position: usize) -> Response {
+    fn single_response(&self, attempt: &Attempt, reply: &WriteBatchReply, position: usize) -> Response {
         let holders = match &reply.outcomes[position] {
-            PageOutcome::Written(holders) => holders,
-            PageOutcome::Skipped => return error(ErrorCode::Unavailable),
-            PageOutcome::Unknown => return error(ErrorCode::UnknownOutcome),
+            BatchWriteOutcome::Written(holders) => holders,
+            BatchWriteOutcome::Skipped => return error(ErrorCode::Unavailable),
+            BatchWriteOutcome::Unknown => return error(ErrorCode::UnknownOutcome),
         };
         let Call::Write(index) = attempt.call else {
             panic!("a page consists of writes")

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::PAGE_WRITES_MAX;
+use quorate_wire::BATCH_WRITES_MAX;
 
 use crate::{
     effect::{notice::Notice, outbox::ScanPurpose},
@@ -46,7 +46,7 @@ impl AbsenceCheck {
     /// Starts the scan. Returns `None` if this node does not count for reads, or the keys are not as in a
     /// [`FindAbsent`].
     pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
-        let is_valid = keys.len() <= PAGE_WRITES_MAX
+        let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
         let first = keys
             .first()
@@ -58,7 +58,7 @@ impl AbsenceCheck {
         let bounds = ScanBounds {
             only_bucket: Some(first.bucket),
             is_urgent: true,
-            delete_markers_max: Some(PAGE_WRITES_MAX),
+            delete_markers_max: Some(BATCH_WRITES_MAX),
             ..ScanBounds::new(
                 range.start.clone(),
                 range.end.clone(),

@@ -9,24 +9,24 @@ use serde::{
 
 use crate::request::WriteRequest;
 
-/// The maximum number of writes in a [`PageRequest`].
-pub const PAGE_WRITES_MAX: usize = 256;
+/// The maximum number of writes in a [`WriteBatchRequest`].
+pub const BATCH_WRITES_MAX: usize = 256;
 
 /// Applies puts and restores to keys that have no record yet. A page is not atomic. The node
-/// [skips](PageOutcome::Skipped) every write that it cannot apply as part of the page.
+/// [skips](BatchWriteOutcome::Skipped) every write that it cannot apply as part of the page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PageRequest {
+pub struct WriteBatchRequest {
     /// The name of the bucket of all writes.
     pub bucket: String,
-    /// At most [`PAGE_WRITES_MAX`] writes without a context, in any order. Their own timeouts are ignored.
+    /// At most [`BATCH_WRITES_MAX`] writes without a context, in any order. Their own timeouts are ignored.
     #[serde(deserialize_with = "bounded_writes")]
     pub writes: Vec<WriteRequest>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }
 
-impl PageRequest {
+impl WriteBatchRequest {
     /// True if any write is a restore, so that the page needs the role `admin`.
     #[must_use]
     pub fn has_restores(&self) -> bool {
@@ -43,11 +43,11 @@ impl PageRequest {
     }
 }
 
-/// The result of a [`PageRequest`].
+/// The result of a [`WriteBatchRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageReply {
+pub struct WriteBatchReply {
     /// The outcome of each write, in the order of the request.
-    pub outcomes: Vec<PageOutcome>,
+    pub outcomes: Vec<BatchWriteOutcome>,
     /// The names of the replicas of the page's keys.
     pub replicas: Vec<String>,
 }
@@ -55,8 +55,8 @@ pub struct PageReply {
 /// The outcome of one write of a page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PageOutcome {
-    /// The write has reached its quorum. The numbers are the positions in [`PageReply::replicas`] of the
+pub enum BatchWriteOutcome {
+    /// The write has reached its quorum. The numbers are the positions in [`WriteBatchReply::replicas`] of the
     /// nodes that have stored it.
     Written(Vec<usize>),
     /// Nothing was applied. Send the write as a request of its own, which also reports any error.
@@ -72,14 +72,14 @@ fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest
         type Value = Vec<WriteRequest>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "at most {PAGE_WRITES_MAX} writes")
+            write!(f, "at most {BATCH_WRITES_MAX} writes")
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
             let mut writes = Vec::new();
             while let Some(write) = items.next_element()? {
-                if writes.len() == PAGE_WRITES_MAX {
-                    return Err(A::Error::invalid_length(PAGE_WRITES_MAX + 1, &self));
+                if writes.len() == BATCH_WRITES_MAX {
+                    return Err(A::Error::invalid_length(BATCH_WRITES_MAX + 1, &self));
                 }
                 writes.push(write);
             }

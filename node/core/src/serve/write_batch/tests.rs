@@ -7,7 +7,7 @@
 
 use quorate_ring::ClusterVersion;
 use quorate_wire::{
-    PageOutcome::{Skipped, Unknown, Written},
+    BatchWriteOutcome::{Skipped, Unknown, Written},
     Request,
 };
 
@@ -28,7 +28,7 @@ fn cluster() -> Fixture {
 }
 
 /// Returns a page for the keys "0", "1" and so on.
-fn page(count: u128) -> PageRequest {
+fn batch(count: u128) -> WriteBatchRequest {
     let write = |number: u128| WriteRequest {
         bucket: "default".to_owned(),
         key: number.to_string().into(),
@@ -36,7 +36,7 @@ fn page(count: u128) -> PageRequest {
         op_id: (1_000 + number).to_be_bytes().to_vec().into(),
         ..WriteRequest::default()
     };
-    PageRequest {
+    WriteBatchRequest {
         bucket: "default".to_owned(),
         writes: (0..count).map(write).collect(),
         timeout_ms: 5_000,
@@ -86,9 +86,9 @@ fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
     }
 }
 
-fn outcomes(fixture: &Fixture, request: u64) -> &[PageOutcome] {
+fn outcomes(fixture: &Fixture, request: u64) -> &[BatchWriteOutcome] {
     match fixture.reply(request) {
-        Some(Response::Page(reply)) => &reply.outcomes,
+        Some(Response::WriteBatch(reply)) => &reply.outcomes,
         other => panic!("{other:?}"),
     }
 }
@@ -106,7 +106,7 @@ fn commands(fixture: &Fixture) -> Vec<&'static str> {
 #[test]
 fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
     let mut fixture = cluster();
-    let request = fixture.request(Request::Page(page(256)));
+    let request = fixture.request(Request::WriteBatch(batch(256)));
     respond_to_lookups(&mut fixture, "");
     respond_to_copies(&mut fixture, "");
     assert!(
@@ -163,7 +163,7 @@ fn a_dense_range_takes_one_more_command() {
     for key in (128..1_000).map(|number| number.to_string()) {
         fixture.store_raw(&key, fixture.record(&key, "old"));
     }
-    let request = fixture.request(Request::Page(page(256)));
+    let request = fixture.request(Request::WriteBatch(batch(256)));
     respond_to_lookups(&mut fixture, "");
     respond_to_copies(&mut fixture, "");
     for (number, outcome) in outcomes(&fixture, request).iter().enumerate() {
@@ -175,12 +175,12 @@ fn a_dense_range_takes_one_more_command() {
 #[test]
 fn a_write_that_cannot_be_applied_is_skipped_alone() {
     let mut fixture = cluster();
-    let mut page = page(7);
-    page.writes[1].key = "0".into();
-    page.writes[2].value = None;
-    page.writes[3].bucket = "other".to_owned();
+    let mut batch = batch(7);
+    batch.writes[1].key = "0".into();
+    batch.writes[2].value = None;
+    batch.writes[3].bucket = "other".to_owned();
     fixture.store_raw("4", "corrupt".into());
-    let request = fixture.request(Request::Page(page));
+    let request = fixture.request(Request::WriteBatch(batch));
     fixture.put("5", |_| {});
     respond_to_lookups(&mut fixture, "6");
     respond_to_copies(&mut fixture, "");
@@ -192,7 +192,7 @@ fn a_write_that_cannot_be_applied_is_skipped_alone() {
 fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
     let mut fixture = cluster();
     fixture.is_disk_full = true;
-    let request = fixture.request(Request::Page(page(2)));
+    let request = fixture.request(Request::WriteBatch(batch(2)));
     respond_to_lookups(&mut fixture, "");
     respond_to_copies(&mut fixture, "1");
     assert!(matches!(outcomes(&fixture, request), [Written(on), Unknown] if on.len() == 2));
@@ -201,7 +201,7 @@ fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
 #[test]
 fn nothing_is_written_without_a_read_quorum() {
     let mut fixture = cluster();
-    let request = fixture.request(Request::Page(page(1)));
+    let request = fixture.request(Request::WriteBatch(batch(1)));
     fixture.advance_ms(1_100);
     respond_to_lookups(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Skipped]);
@@ -211,7 +211,7 @@ fn nothing_is_written_without_a_read_quorum() {
 #[test]
 fn a_ring_change_ends_a_page() {
     let mut fixture = cluster();
-    let request = fixture.request(Request::Page(page(1)));
+    let request = fixture.request(Request::WriteBatch(batch(1)));
     respond_to_lookups(&mut fixture, "");
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     respond_to_copies(&mut fixture, "");

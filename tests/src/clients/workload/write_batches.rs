@@ -11,8 +11,8 @@ use crate::{
 impl Workload {
     /// Returns a key that has been reserved for a page, and lets all clients use it.
     pub(crate) fn take_reserved_key(&mut self) -> Option<u32> {
-        self.options.paged_keys = self.options.paged_keys.checked_sub(1)?;
-        u32::try_from(self.options.keys - self.options.paged_keys - 1).ok()
+        self.options.batch_keys = self.options.batch_keys.checked_sub(1)?;
+        u32::try_from(self.options.keys - self.options.batch_keys - 1).ok()
     }
 
     /// Returns a put like that of an import, to `key` or else to any key.
