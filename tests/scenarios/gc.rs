@@ -192,7 +192,7 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     let b = cluster.owner(KEY, 1);
     let c = cluster.owner(KEY, 2);
     put_and_delete(&mut cluster);
-    while !cluster.world.collected.contains_key(&true) {
+    while !cluster.world.gc_counts.contains_key(&true) {
         cluster.world.step();
     }
     cluster.world.crash(b, None);
@@ -228,7 +228,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
             cluster.world.step();
         }
         let until = cluster.world.now + 1_000_000_000 + pause;
-        while cluster.world.now < until && !cluster.world.collected.contains_key(&true) {
+        while cluster.world.now < until && !cluster.world.gc_counts.contains_key(&true) {
             cluster.world.step();
         }
         let op = cluster.prepare_write(KEY, false, None, Condition::None);
@@ -265,7 +265,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
     let record = cluster.world.record(owners[0], KEY).unwrap();
     let entries = record.version_set.version_vector().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
-    assert!(cluster.world.collected.contains_key(&false));
+    assert!(cluster.world.gc_counts.contains_key(&false));
     let response = cluster.get(owners[1], KEY, 3);
     assert_eq!(response.ops(), [last.unwrap()]);
     cluster.finish();
@@ -365,8 +365,8 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
             ..GetRequest::default()
         });
         let got = cluster.request(0, get, timeout_ms);
-        let is_collected = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
-        assert!(is_collected, "{got:?}");
+        let is_purged = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
+        assert!(is_purged, "{got:?}");
     }
 }
 

@@ -87,7 +87,7 @@ fn put_key(
 }
 
 /// Returns a world with few keys, which collects tombstones as soon as all owners agree.
-fn collecting() -> TestCluster {
+fn eager_gc_cluster() -> TestCluster {
     let mut options = options("eu=3,us=3", "eu=3");
     options.workload.keys = 10;
     options.limits.tombstone_age = Duration::ZERO;
@@ -432,7 +432,7 @@ fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
 
 #[test]
 fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
-    let mut cluster = collecting();
+    let mut cluster = eager_gc_cluster();
     let first = cluster.owner(0, 0);
     let writer = cluster.owner(0, 1);
     let arrives = cluster.world.now + 40_000 * MS;
@@ -449,7 +449,7 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn a_tombstone_stays_while_a_site_is_cut_off() {
-    let mut cluster = collecting();
+    let mut cluster = eager_gc_cluster();
     let (_, response) = cluster.put(EU, 0, None);
     cluster.wait(200);
     cluster.world.cut_site(0, true, true);

@@ -481,7 +481,7 @@ impl World {
         }
         let live_ops = live.values().flatten().chain(&dropped);
         let all: Vec<OpIndex> = live_ops
-            .chain(&self.history.collected_ops)
+            .chain(&self.history.purged_ops)
             .copied()
             .collect();
         if self.options.lww {
@@ -490,7 +490,7 @@ impl World {
                 let latest = self.read_oracle.lww.as_ref();
                 self.record(owner, key)
                     .and_then(|record| record.version_set.timestamp())
-                    .max(latest.and_then(|latest| latest.forgotten(key)))
+                    .max(latest.and_then(|latest| latest.purged_timestamp(key)))
             };
             last_write_wins::check_final_state(&self.history, stored, self.now)?;
         } else {
@@ -536,10 +536,10 @@ impl World {
                 self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
             ),
             ("ring_changes", self.rings.changes()),
-            ("collected", self.collected.get(&true).copied().unwrap_or(0)),
+            ("collected", self.gc_counts.get(&true).copied().unwrap_or(0)),
             (
                 "compacted",
-                self.collected.get(&false).copied().unwrap_or(0),
+                self.gc_counts.get(&false).copied().unwrap_or(0),
             ),
         ] {
             faults.insert(name, count);

@@ -133,12 +133,12 @@ pub struct World {
     /// Keys that were ever deleted.
     pub deleted_keys: BTreeSet<u32>,
     /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
-    pub collected: BTreeMap<bool, u64>,
+    pub gc_counts: BTreeMap<bool, u64>,
     /// When a node last collected a record, of any bucket.
-    pub collected_at: u64,
+    pub purged_at: u64,
     /// For each garbage-collected key: a version vector that covers the discarded versions, which must never
     /// come back.
-    pub dead_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
+    pub purged_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub stale_dirs: BTreeSet<usize>,
@@ -147,13 +147,13 @@ pub struct World {
     pub tampered_dirs: BTreeSet<usize>,
     /// For each key: the merged version vectors of its garbage-collected states. All replicas had held these
     /// states.
-    pub collected_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
+    pub gc_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
     pub surviving_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
     /// The garbage collections for which the messages in flight have been checked already, as (key, GC epoch,
     /// whether the record was deleted).
-    pub checked_collections: BTreeSet<(u32, GcEpoch, bool)>,
+    pub checked_gc_rounds: BTreeSet<(u32, GcEpoch, bool)>,
     /// True while faults are injected; false in the recovery phase at the end of the run.
     pub faults_on: bool,
     /// The number of node crashes so far.
@@ -268,14 +268,14 @@ impl World {
             violation: None,
             corruptions: vec![CorruptionLog::default(); count],
             deleted_keys: BTreeSet::new(),
-            collected: BTreeMap::new(),
-            collected_at: 0,
-            dead_vectors: BTreeMap::new(),
+            gc_counts: BTreeMap::new(),
+            purged_at: 0,
+            purged_vectors: BTreeMap::new(),
             stale_dirs: BTreeSet::new(),
             tampered_dirs: BTreeSet::new(),
-            collected_vectors: BTreeMap::new(),
+            gc_vectors: BTreeMap::new(),
             surviving_dots: BTreeMap::new(),
-            checked_collections: BTreeSet::new(),
+            checked_gc_rounds: BTreeSet::new(),
             faults_on: true,
             crashes: 0,
             focused_writes: 0,

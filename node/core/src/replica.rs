@@ -14,7 +14,7 @@
 pub(crate) mod absence_proof;
 mod read_reply;
 mod cache;
-mod collect;
+mod gc;
 mod coordinate;
 mod counter;
 mod corruption;

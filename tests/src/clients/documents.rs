@@ -462,10 +462,10 @@ impl World {
     }
 
     /// Records that a node has collected the tombstone of a record, which may be a document.
-    pub(crate) fn document_collected(&mut self, key: &RecordKey) {
+    pub(crate) fn record_document_purge(&mut self, key: &RecordKey) {
         let (key, sort) = key.parts();
         if let Some(document) = self.documents.find_by_key(&key, &sort) {
-            self.documents.all[document].collected_at = self.now;
+            self.documents.all[document].purged_at = self.now;
         }
     }
 

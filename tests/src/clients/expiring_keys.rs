@@ -280,7 +280,7 @@ impl ExpiryClients {
     }
 
     /// Records that a node has collected a tombstone, which ends the history of its key.
-    pub(crate) fn collected(&mut self, record: &RecordKey) {
+    pub(crate) fn record_purge(&mut self, record: &RecordKey) {
         let name = str::from_utf8(&record.key).unwrap_or_default();
         if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<usize>) {
             self.keys[number].is_model_exact = false;

@@ -188,12 +188,12 @@ pub struct History {
     pub op_id_counts: Vec<usize>,
     /// Indexed by key: when the key's tombstone was last garbage-collected. Replicas forgot the key's
     /// operation ids then, although retries of these operations may still be in flight.
-    pub collected: Vec<u64>,
+    pub purged_at: Vec<u64>,
     /// Only where most clocks may be wrong: the latest cluster time at any dot, in Unix milliseconds. Ids age
     /// by that time, which then jumps.
     pub cluster_ms: u64,
     /// Garbage-collected deletes and expired values.
-    pub collected_ops: BTreeSet<OpIndex>,
+    pub purged_ops: BTreeSet<OpIndex>,
     /// The operations by their ids.
     pub ops_by_id: BTreeMap<u128, OpIndex>,
     /// If set, values are JSON with terms of this kind.
@@ -208,7 +208,7 @@ impl History {
         Self {
             dots: vec![BTreeMap::new(); keys],
             op_id_counts: vec![0; keys],
-            collected: vec![0; keys],
+            purged_at: vec![0; keys],
             ..Self::default()
         }
     }
@@ -266,7 +266,7 @@ impl History {
         let named = seen.ops.len() < SEEN_OPS_MAX && !op.may_vanish();
         seen.ops.contains(&other)
             && (named || op.dots.len() < 2)
-            && !self.collected_ops.contains(&other)
+            && !self.purged_ops.contains(&other)
     }
 
     /// Returns whether replicas may have forgotten the id of an operation that was executed twice. A
@@ -277,8 +277,8 @@ impl History {
         let since = self.op_id_counts[index_of(op.key)] - op.ids_before;
         let has_jumped = |ms| ms + RETRY_WINDOW / 1_000_000 < self.cluster_ms;
         let old = op.started + RETRY_WINDOW < now || op.cluster_ms.is_some_and(has_jumped);
-        let collected = op.started < self.collected[index_of(op.key)];
-        op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
+        let purged = op.started < self.purged_at[index_of(op.key)];
+        op.dots.len() > 1 && (purged || (since > RECENT_MIN && old))
     }
 
     /// Returns the operation with this operation id, if the workload issued the id.

@@ -74,7 +74,7 @@ impl World {
             key: read.key,
             seen: &seen,
             returned: shown.as_ref(),
-            collected: self.collected_vectors.get(&read.key),
+            purged: self.gc_vectors.get(&read.key),
             responded: reply.responded,
             fallbacks: reply.fallbacks,
             replicas: u8::try_from(owners).unwrap_or(u8::MAX),

@@ -455,9 +455,9 @@ impl GcSearch {
 
     /// Returns whether an owner has a live value that was garbage-collected.
     fn is_resurrected(&self, state: &GcState) -> bool {
-        let collected = self.pool.writes(state.proposed);
+        let purged = self.pool.writes(state.proposed);
         let owners = OWNERS.map(|node| self.live_writes(state.nodes[usize::from(node)].store));
-        state.committed != 0 && owners.fold(0, |all, live| all | live) & collected != 0
+        state.committed != 0 && owners.fold(0, |all, live| all | live) & purged != 0
     }
 }
 

@@ -174,7 +174,7 @@ impl Options {
             ..self.strong
         };
         match rng.below(6) {
-            0 => self.with_collected_keys(&mut rng),
+            0 => self.with_strong_key_gc(&mut rng),
             1 | 2 => {
                 self.spare = 1 + rng.index(3);
                 self.ring_interval = Some(rng.between(200, 1_500) * MS);
@@ -201,7 +201,7 @@ impl Options {
 
     /// Makes clients delete strong keys often, and nodes garbage-collect the tombstones at once. A late
     /// retry would count as a new operation, so clients make one attempt only.
-    fn with_collected_keys(&mut self, rng: &mut Rng) {
+    fn with_strong_key_gc(&mut self, rng: &mut Rng) {
         *self = self.clone().gc_at_once(rng);
         self.limits.tombstone_age = Duration::from_millis(500);
         self.anti_entropy.audit_pause = Duration::from_millis(500);

@@ -78,7 +78,7 @@ pub(crate) struct DocumentHistory {
     /// The ttl of all its writes, in nanoseconds.
     pub(crate) ttl: Option<u64>,
     /// When a node last collected its tombstone, and so forgot its operation ids.
-    pub(crate) collected_at: u64,
+    pub(crate) purged_at: u64,
     /// The sites whose clients a lost site has served, as bits. What only they were told is owed to nobody.
     pub(crate) orphaned_sites: u8,
 }
@@ -165,7 +165,7 @@ impl DocumentHistory {
     /// True if a write was applied again when the key may have forgotten it.
     fn exempts_retry(&self, write: usize) -> bool {
         let DocumentWrite { applied, began, .. } = &self.writes[write];
-        let is_late = applied.len() > 1 && *began < self.collected_at;
+        let is_late = applied.len() > 1 && *began < self.purged_at;
         exempt_if(is_late, GUARANTEE, "a retry has outlasted the tombstone")
     }
 

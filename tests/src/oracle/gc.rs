@@ -28,23 +28,23 @@ pub(crate) const GUARANTEE: &str = "tombstone GC (P4, W11)";
 
 /// One garbage collection of a key: the deletion of its tombstone, or the compaction of its version vector.
 #[derive(Debug)]
-pub struct Collected<'a> {
+pub struct GcEvent<'a> {
     /// The index of the garbage-collected key.
     pub key: u32,
     /// The key's versions and version vector, as all replicas agreed on them before the garbage collection.
     pub state: &'a VersionSet,
     /// True if the record is deleted, false if its version vector is compacted.
-    pub gone: bool,
+    pub is_purge: bool,
     /// The time of the collection.
     pub at: u64,
 }
 
-impl Collected<'_> {
+impl GcEvent<'_> {
     /// Checks that a garbage-collected record had no live value.
     pub fn check_no_live_value(&self) -> CheckResult {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
-            Some((dot, _)) if self.gone => {
+            Some((dot, _)) if self.is_purge => {
                 let detail = format!("{dot:?} of key {} is collected with its value", self.key);
                 Err(Violation::new(GUARANTEE, self.at, detail))
             }
@@ -58,13 +58,13 @@ impl Collected<'_> {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let vector = self.state.version_vector();
         let live = stored.siblings().find(|(dot, version)| {
-            let is_discarded = self.gone || !kept.contains(dot);
+            let is_discarded = self.is_purge || !kept.contains(dot);
             version.value.is_some() && vector.covers(*dot) && is_discarded
         });
         let Some((dot, _)) = live else {
             return Ok(());
         };
-        let action = if self.gone {
+        let action = if self.is_purge {
             "collected"
         } else {
             "compacted in its version vector"

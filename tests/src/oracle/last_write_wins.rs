@@ -23,7 +23,7 @@ const GUARANTEE: &str = "last write wins (P1, P3)";
 pub struct LwwOracle {
     frontiers: Vec<Vec<(HlcTimestamp, VisibleWrite)>>,
     /// Per key: the greatest timestamp of a garbage-collected delete.
-    collected: Vec<Option<HlcTimestamp>>,
+    purged: Vec<Option<HlcTimestamp>>,
 }
 
 impl LwwOracle {
@@ -32,20 +32,20 @@ impl LwwOracle {
     pub fn new(keys: usize) -> Self {
         Self {
             frontiers: vec![Vec::new(); keys],
-            collected: vec![None; keys],
+            purged: vec![None; keys],
         }
     }
 
     /// Records that a delete was garbage-collected, and with it everything that it had replaced.
-    pub fn collected(&mut self, key: u32, timestamp: HlcTimestamp) {
-        let collected = &mut self.collected[index_of(key)];
-        *collected = Some(timestamp).max(*collected);
+    pub fn record_purge(&mut self, key: u32, timestamp: HlcTimestamp) {
+        let purged = &mut self.purged[index_of(key)];
+        *purged = Some(timestamp).max(*purged);
     }
 
     /// Returns the greatest timestamp of a garbage-collected delete of a key.
     #[must_use]
-    pub fn forgotten(&self, key: u32) -> Option<HlcTimestamp> {
-        self.collected[index_of(key)]
+    pub fn purged_timestamp(&self, key: u32) -> Option<HlcTimestamp> {
+        self.purged[index_of(key)]
     }
 
     /// Returns the writes to a key that were acknowledged or returned by a quorum read, with their
@@ -116,7 +116,7 @@ impl LwwOracle {
         }
         let timestamps = shown.iter().flat_map(|&index| &history.op(index).timestamps);
         let forgotten = session.lww.as_ref();
-        let forgotten = forgotten.and_then(|latest| latest.forgotten(read.key));
+        let forgotten = forgotten.and_then(|latest| latest.purged_timestamp(read.key));
         let reached = timestamps.max().copied().max(forgotten);
         for (timestamp, known) in &read.lww_frontier {
             if reached < Some(*timestamp) && session.must_see(read.key, read.r, known) {

@@ -422,8 +422,8 @@ impl World {
             // The sender's disk has no record. That is fine if the record is not written yet, but not if it
             // was garbage-collected.
             None => {
-                let collected = self.collected_vectors.get(&number);
-                collected.is_none_or(|collected| !collected.dominates(vector))
+                let purged = self.gc_vectors.get(&number);
+                purged.is_none_or(|purged| !purged.dominates(vector))
             }
         };
         if is_current
@@ -492,9 +492,9 @@ impl World {
             return Ok(());
         };
         let vector = gone.version_set.version_vector();
-        let collected = self.collected_vectors.get(&number);
+        let purged = self.gc_vectors.get(&number);
         // An empty record replaces a damaged one that no other replica has.
-        if vector.is_empty() || collected.is_some_and(|collected| collected.dominates(vector)) {
+        if vector.is_empty() || purged.is_some_and(|purged| purged.dominates(vector)) {
             return Ok(());
         }
         let has = |other: usize| {
@@ -616,7 +616,7 @@ impl World {
             let vector = record.version_set.version_vector();
             op.dots.iter().any(|&dot| vector.covers(dot))
         });
-        covers || self.is_in_hint(node, index) || self.was_collected(index)
+        covers || self.is_in_hint(node, index) || self.was_purged(index)
     }
 
     /// Checks that a member's new data directory has been refilled from the other replicas by the time the

@@ -73,7 +73,7 @@ impl World {
         let stored = record
             .as_ref()
             .map(|record| record.version_set.version_vector());
-        let known = [stored, self.collected_vectors.get(&key)];
+        let known = [stored, self.gc_vectors.get(&key)];
         vector
             .iter()
             .all(|(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor)))

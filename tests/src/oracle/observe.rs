@@ -133,8 +133,8 @@ impl World {
                 self.hint_counts.record(event);
                 false
             }
-            NodeEvent::Collected { .. } => {
-                self.check_collected(node, event);
+            NodeEvent::GarbageCollected { .. } => {
+                self.check_gc(node, event);
                 false
             }
             NodeEvent::DirectoryFenced { .. } => self.check_fenced(node),
@@ -609,7 +609,7 @@ impl World {
     ) -> bool {
         let key = self.history.op(index).key;
         let Some(bytes) = self.record_bytes(node, key) else {
-            return self.was_collected(index);
+            return self.was_purged(index);
         };
         if last.as_ref().is_none_or(|(known, _)| *known != bytes) {
             *last = self.decode(key, &bytes).map(|record| (bytes, record));
@@ -619,7 +619,7 @@ impl World {
         };
         let vector = record.version_set.version_vector();
         let mut dots = self.history.op(index).dots.iter();
-        let covered = dots.any(|&dot| vector.covers(dot)) || self.was_collected(index);
+        let covered = dots.any(|&dot| vector.covers(dot)) || self.was_purged(index);
         // If a node deleted a key and received it again, the record's version vector may legitimately be
         // smaller than before.
         for deleted in self.processes[node].disk.take_deleted_keys() {
@@ -639,11 +639,11 @@ impl World {
 
     /// Returns whether an operation was garbage-collected, either itself or together with the write
     /// that replaced it.
-    pub(crate) fn was_collected(&self, index: OpIndex) -> bool {
+    pub(crate) fn was_purged(&self, index: OpIndex) -> bool {
         let op = self.history.op(index);
-        let seen = self.collected_vectors.get(&op.key);
+        let seen = self.gc_vectors.get(&op.key);
         let covered = seen.is_some_and(|seen| op.dots.iter().any(|&dot| seen.covers(dot)));
-        covered || self.history.collected_ops.contains(&index)
+        covered || self.history.purged_ops.contains(&index)
     }
 
     /// Returns the record of a key on a node's synced disk, if it exists and is readable.

@@ -223,7 +223,7 @@ impl ReadOracle {
 
     /// Records that a delete was garbage-collected, so the writes that its author had seen are replaced
     /// for good.
-    pub fn collected(&mut self, history: &mut History, index: OpIndex, timestamp: Option<HlcTimestamp>) {
+    pub fn record_purge(&mut self, history: &mut History, index: OpIndex, timestamp: Option<HlcTimestamp>) {
         let key = history.op(index).key;
         history.ops[index.index()].superseded = true;
         let frontier = &mut self.frontiers[index_of(key)];
@@ -235,7 +235,7 @@ impl ReadOracle {
             first
         });
         if let (Some(latest), Some(timestamp)) = (&mut self.lww, timestamp) {
-            latest.collected(key, timestamp);
+            latest.record_purge(key, timestamp);
         }
     }
 

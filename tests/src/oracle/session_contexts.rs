@@ -22,7 +22,7 @@ pub struct SessionRead<'a> {
     /// The version vector of the answer's context; `None` if the answer has no context.
     pub returned: Option<&'a VersionVector>,
     /// The merged version vectors of the key's garbage-collected states.
-    pub collected: Option<&'a VersionVector>,
+    pub purged: Option<&'a VersionVector>,
     /// The number of nodes that answered the read.
     pub responded: u8,
     /// How many of these count as fallbacks.
@@ -42,7 +42,7 @@ pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
         }
         None => response.seen.is_empty() || response.replicas + response.fallbacks <= response.responded,
     };
-    let known = [response.returned, response.collected];
+    let known = [response.returned, response.purged];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
     let reason = "no replica has a session's write, which is taken for collected";
     if holds {

@@ -48,7 +48,7 @@ pub struct MemberHistory {
     /// When the newest read ended whose context a remove has used. Later adds are certainly unseen.
     pub removed_until: u64,
     /// When a node last collected its tombstone, and so forgot its operation ids.
-    pub collected_at: u64,
+    pub purged_at: u64,
 }
 
 /// The answer to a read of an item.
@@ -137,7 +137,7 @@ impl MemberHistory {
         } else {
             return Ok(());
         };
-        let is_late = write.times_applied > 1 && write.began < self.collected_at;
+        let is_late = write.times_applied > 1 && write.began < self.purged_at;
         if exempt_if(is_late, GUARANTEE, "a retry has outlasted the tombstone") {
             return Ok(());
         }

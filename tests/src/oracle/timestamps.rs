@@ -264,15 +264,15 @@ impl World {
                     && self.rings.since(op.started).count() == 1
                     && !self.is_corrupt(node, op.key, op.started) =>
             {
-                let collected = self
+                let purged = self
                     .read_oracle
                     .lww
                     .as_ref()
-                    .and_then(|latest| latest.forgotten(op.key));
+                    .and_then(|latest| latest.purged_timestamp(op.key));
                 let stored = self
                     .record(node, op.key)
                     .and_then(|record| record.version_set.timestamp());
-                stored.filter(|stored| timestamp <= *stored && collected < Some(*stored))
+                stored.filter(|stored| timestamp <= *stored && purged < Some(*stored))
             }
             Some(WriteArrival::Repeated) => {
                 let key = &self.layout.record_keys[index_of(op.key)];

@@ -256,7 +256,7 @@ impl World {
         let stored = now.min(before)..=now.max(before);
         if self.violation.is_none() && !stored.contains(&records) {
             // Records may have been both collected and created meanwhile. Then only another pass can tell.
-            if self.collected_at >= began {
+            if self.purged_at >= began {
                 return self.verify_everything();
             }
             let detail = format!("verify has looked at {records} records of {stored:?}");

@@ -63,10 +63,10 @@ impl VersionHistory {
 
     /// Returns a floor of at least `minimum` that replaces `old`, and lifts the ceiling to it.
     pub(super) fn raise_floor(&mut self, old: BucketVersionFloor, minimum: u64) -> BucketVersionFloor {
-        let above_collected = old
+        let above_purged = old
             .version
             .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
-        let version = minimum.max(above_collected);
+        let version = minimum.max(above_purged);
         self.offset += version.saturating_sub(self.ceiling());
         BucketVersionFloor {
             version,

@@ -130,13 +130,13 @@ pub enum Event {
         moved_bytes: u64,
     },
     /// Garbage collection removes a tombstone, or obsolete version vector entries. All owners have agreed.
-    Collected {
+    GarbageCollected {
         /// The record's key.
         key: RecordKey,
         /// The key's new GC epoch: replicas refuse records read under earlier ones.
         gc_epoch: GcEpoch,
         /// True if the record is deleted, false if only its version vector is compacted.
-        gone: bool,
+        is_purged: bool,
         /// The record's versions and version vector before the collection.
         state: Box<VersionSet>,
     },

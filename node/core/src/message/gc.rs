@@ -12,7 +12,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcAction {
     /// Delete the record, which holds only tombstones.
-    Collect,
+    #[serde(rename = "Collect")]
+    Purge,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     #[serde(rename = "Compact")]
     PruneVector,

@@ -17,7 +17,7 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 /// Set if a collection has raised the GC epoch; clear if the suspension of a member has.
-const COLLECTED: u64 = 1 << 31;
+const RAISED_BY_GC: u64 = 1 << 31;
 
 /// The fencing token of tombstone collection in one slot. It never falls.
 ///
@@ -57,8 +57,8 @@ impl GcEpoch {
     /// Returns the ring epoch of the last collection. It tells a node that has left the ring whether its
     /// records may still be merged.
     pub(crate) const fn last_gc_ring_epoch(self) -> RingEpoch {
-        if self.0 & COLLECTED == 0 {
-            RingEpoch::new(self.0 & (COLLECTED - 1))
+        if self.0 & RAISED_BY_GC == 0 {
+            RingEpoch::new(self.0 & (RAISED_BY_GC - 1))
         } else {
             self.ring_epoch()
         }
@@ -66,7 +66,7 @@ impl GcEpoch {
 
     /// Returns the GC epoch for the next collection, which takes place in `ring`.
     pub(crate) fn next(self, ring: RingEpoch) -> Self {
-        Self(self.0.saturating_add(1).max(Self::first_in(ring).0) | COLLECTED)
+        Self(self.0.saturating_add(1).max(Self::first_in(ring).0) | RAISED_BY_GC)
     }
 
     /// Returns the GC epoch that follows the suspension of a member in `ring`.

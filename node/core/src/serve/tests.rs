@@ -120,7 +120,7 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
 
 /// Tells the node that tombstones were collected in a token range (slot): the range that holds `key`,
 /// or the one `further` ranges after it.
-fn fence(fixture: &mut Fixture, key: &str, further: u8) {
+fn raise_gc_epoch(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::StaleGcEpoch {
         slot: slot_of(fixture.record_key(key).token).wrapping_add(further),
         gc_epoch: GcEpoch::ZERO.next(fixture.config().epoch),

@@ -98,7 +98,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         | Event::Scrubbed { .. }
         | Event::ManyItems { .. }
         | Event::IndexBuilt { .. }
-        | Event::Collected { .. }
+        | Event::GarbageCollected { .. }
         | Event::DroppedBucketsPurged { .. }
         | Event::GcBlocked { .. } => report_background(event, name, metrics),
         Event::MemberMoved { name, address } => {
@@ -154,7 +154,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 "anti-entropy exchange completed"
             );
         }
-        Event::Collected { .. } | Event::DroppedBucketsPurged { .. } | Event::GcBlocked { .. } => {
+        Event::GarbageCollected { .. } | Event::DroppedBucketsPurged { .. } | Event::GcBlocked { .. } => {
             report_gc(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
@@ -259,7 +259,7 @@ fn report_identity(event: &Event, metrics: &Metrics) {
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
 fn report_gc(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::Collected { gone, key, .. } => {
+        Event::GarbageCollected { is_purged: gone, key, .. } => {
             metrics.background.count_gc_key(*gone);
             tracing::debug!(
                 key = key_fingerprint(&key.key),

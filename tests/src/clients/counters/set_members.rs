@@ -81,9 +81,9 @@ impl SetMembers {
     }
 
     /// Records that a node has collected the tombstone of a record, which may be a member.
-    pub(crate) fn collected(&mut self, key: &RecordKey, now: u64) {
+    pub(crate) fn record_purge(&mut self, key: &RecordKey, now: u64) {
         if let Some(member) = self.member_for(key) {
-            member.collected_at = now;
+            member.purged_at = now;
         }
     }
 

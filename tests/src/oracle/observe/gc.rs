@@ -10,27 +10,27 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::Collected},
+    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::GcEvent},
     world::{Event, World, rng::nanos},
 };
 
 impl World {
     /// Checks that a node may delete a tombstone, or compact a version vector.
-    pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
-        let NodeEvent::Collected {
+    pub(crate) fn check_gc(&mut self, node: usize, event: &NodeEvent) {
+        let NodeEvent::GarbageCollected {
             key,
             gc_epoch,
-            gone,
+            is_purged: gone,
             state,
         } = event
         else {
             return;
         };
-        self.collected_at = self.now;
+        self.purged_at = self.now;
         if *gone {
-            self.counters.members.collected(key, self.now);
-            self.document_collected(key);
-            self.expiring_keys.collected(key);
+            self.counters.members.record_purge(key, self.now);
+            self.record_document_purge(key);
+            self.expiring_keys.record_purge(key);
         }
         if key.bucket != self.layout.bucket {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
@@ -48,24 +48,24 @@ impl World {
             return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
         self.causality.allow_shrink(node, number);
-        *self.collected.entry(gone).or_default() += 1;
-        let collected = Collected {
+        *self.gc_counts.entry(gone).or_default() += 1;
+        let purge = GcEvent {
             key: number,
             state,
-            gone,
+            is_purge: gone,
             at: self.now,
         };
-        let first = self.checked_collections.insert((number, gc_epoch, gone));
-        let result = collected.check_no_live_value().and_then(|()| {
-            self.check_tombstone_age(&collected)?;
-            self.check_disks(&collected)?;
+        let first = self.checked_gc_rounds.insert((number, gc_epoch, gone));
+        let result = purge.check_no_live_value().and_then(|()| {
+            self.check_tombstone_age(&purge)?;
+            self.check_disks(&purge)?;
             if first {
-                self.check_messages(&collected, gc_epoch)?;
+                self.check_messages(&purge, gc_epoch)?;
             }
             Ok(())
         });
         self.record_check(result);
-        let seen = self.collected_vectors.entry(number).or_default();
+        let seen = self.gc_vectors.entry(number).or_default();
         seen.join(state.version_vector());
         if !gone {
             let kept = state.siblings().map(|(dot, _)| dot).collect();
@@ -75,20 +75,20 @@ impl World {
         // A tombstone that lives shorter than a request takes operation ids with it that retries still need.
         // Record that for the oracles. Real nodes refuse such a configuration.
         if self.options.limits.tombstone_age < self.options.workload.timeout {
-            self.history.collected[index_of(number)] = self.now;
+            self.history.purged_at[index_of(number)] = self.now;
         }
         self.surviving_dots.remove(&number);
-        let dead = self.dead_vectors.entry(number).or_default();
+        let dead = self.purged_vectors.entry(number).or_default();
         dead.join(state.version_vector());
         for index in self.covered_tombstones(number, state.version_vector()) {
-            self.read_oracle.collected(&mut self.history, index, None);
-            self.history.collected_ops.insert(index);
+            self.read_oracle.record_purge(&mut self.history, index, None);
+            self.history.purged_ops.insert(index);
         }
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
-                self.read_oracle.collected(history, index, state.timestamp());
-                self.history.collected_ops.insert(index);
+                self.read_oracle.record_purge(history, index, state.timestamp());
+                self.history.purged_ops.insert(index);
             }
         }
     }
@@ -96,7 +96,7 @@ impl World {
     /// Returns the deletes and expired values that a version vector covers, even if the version vector
     /// was compacted since. Coordinators drop such versions.
     pub(crate) fn covered_tombstones(&self, key: u32, vector: &VersionVector) -> Vec<OpIndex> {
-        let compacted = self.collected_vectors.get(&key);
+        let compacted = self.gc_vectors.get(&key);
         let kept = self.surviving_dots.get(&key);
         let covers = |dot| {
             let is_kept = || kept.is_some_and(|kept| kept.contains(&dot));
@@ -110,37 +110,37 @@ impl World {
 
     /// Checks that a tombstone outlives its writes by `tombstone_age`. Only correct clocks guarantee that,
     /// because a node without cluster time dates a write by its own clock.
-    fn check_tombstone_age(&self, collected: &Collected<'_>) -> CheckResult {
+    fn check_tombstone_age(&self, purge: &GcEvent<'_>) -> CheckResult {
         let age =
             nanos(self.options.limits.tombstone_age).saturating_sub(BEHIND_MAX_MS * 1_000_000);
-        let mut writes = collected
+        let mut writes = purge
             .state
             .siblings()
             .filter_map(|(_, version)| self.history.find_by_id(version.op.id));
-        if collected.gone
+        if purge.is_purge
             && self.wrong_clocks.is_empty()
             && let Some(young) =
                 writes.find(|write| self.now - self.history.op(*write).started < age)
         {
             let detail = format!(
                 "{young:?} of key {} is collected before tombstone_age",
-                collected.key
+                purge.key
             );
             return Err(Violation::new(gc::GUARANTEE, self.now, detail));
         }
         Ok(())
     }
 
-    fn check_disks(&self, collected: &Collected<'_>) -> CheckResult {
+    fn check_disks(&self, purge: &GcEvent<'_>) -> CheckResult {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
             let hints = self
-                .hints_of(node, collected.key)
-                .filter_map(|hint| self.decode(collected.key, &hint));
+                .hints_of(node, purge.key)
+                .filter_map(|hint| self.decode(purge.key, &hint));
             let result = hints
-                .chain(self.record(node, collected.key))
+                .chain(self.record(node, purge.key))
                 .try_for_each(|record| {
-                    collected.check_not_live_in(&record.version_set, &self.processes[node].name)
+                    purge.check_not_live_in(&record.version_set, &self.processes[node].name)
                 });
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
             // about to be set aside: other nodes refuse their records.
@@ -156,7 +156,7 @@ impl World {
 
     /// Checks that no garbage-collected version is live on any disk.
     pub(crate) fn check_no_resurrection(&self) -> CheckResult {
-        for (key, dead) in &self.dead_vectors {
+        for (key, dead) in &self.purged_vectors {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
                     let name = &self.processes[node].name;
@@ -169,7 +169,7 @@ impl World {
 
     /// Checks that no message in flight carries a garbage-collected version. Skips records whose GC epoch is
     /// older, because nodes refuse those.
-    fn check_messages(&self, collected: &Collected<'_>, gc_epoch: GcEpoch) -> CheckResult {
+    fn check_messages(&self, purge: &GcEvent<'_>, gc_epoch: GcEpoch) -> CheckResult {
         let mut messages: Vec<_> = self.batches.unsent().cloned().collect();
         for event in self.queue.events() {
             if let Event::Deliver { payload, .. } = event {
@@ -177,11 +177,11 @@ impl World {
             }
         }
         for message in messages {
-            let name = &self.layout.record_keys[index_of(collected.key)];
+            let name = &self.layout.record_keys[index_of(purge.key)];
             for record in records(&message, name, gc_epoch) {
                 let record = format::decode_with_base(name, &record);
                 if let Ok((record, _)) = record {
-                    collected.check_not_live_in(&record.version_set, "a message on its way")?;
+                    purge.check_not_live_in(&record.version_set, "a message on its way")?;
                 }
             }
         }

@@ -46,7 +46,7 @@ pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeU
 /// Returns the digest and the goal that a key's first owner should propose now, if any.
 pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Option<(u128, GcAction)> {
     if state.is_all_tombstones() && is_past_tombstone_age(cx, state.modified_at_ms()) {
-        return Some((digest(state), GcAction::Collect));
+        return Some((digest(state), GcAction::Purge));
     }
     match state.rules().compaction() {
         RecordCompaction::CompactCounter(counter) => {

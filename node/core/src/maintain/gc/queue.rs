@@ -111,7 +111,7 @@ mod tests {
         Candidate {
             record_key,
             digest: 1,
-            action: GcAction::Collect,
+            action: GcAction::Purge,
         }
     }
 

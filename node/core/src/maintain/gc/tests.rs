@@ -46,7 +46,7 @@ fn with_tombstone() -> (Fixture, String) {
 fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
     let record = fixture.stored(key).expect("it has a tombstone");
-    let proposed = (digest(&record.version_set), GcAction::Collect);
+    let proposed = (digest(&record.version_set), GcAction::Purge);
     fixture
         .node
         .components
@@ -110,7 +110,7 @@ fn commit(fixture: &Fixture, key: &str) -> GcMessage {
         candidates: vec![Candidate {
             record_key: fixture.record_key(key),
             digest: digest(&record.version_set),
-            action: GcAction::Collect,
+            action: GcAction::Purge,
         }],
     }
 }
@@ -493,7 +493,7 @@ fn a_blocked_slot_that_fills_the_queue_does_not_starve_the_others() {
     for number in 0..CANDIDATES_MAX {
         item.key = number.to_string().into();
         let queue = &mut fixture.node.components.gc.candidates;
-        queue.enqueue(item.clone(), (0, GcAction::Collect));
+        queue.enqueue(item.clone(), (0, GcAction::Purge));
     }
     for _ in 0..300 {
         fixture.advance_ms(100);

@@ -172,11 +172,11 @@ impl GcVoter {
                     part_hash: candidate.digest,
                     is_first_vote: is_first,
                 })),
-                GcAction::Collect | GcAction::PruneVector if commits => Job::Gc(GcRequest {
+                GcAction::Purge | GcAction::PruneVector if commits => Job::Gc(GcRequest {
                     digest: candidate.digest,
-                    deletes: candidate.action == GcAction::Collect,
+                    deletes: candidate.action == GcAction::Purge,
                 }),
-                GcAction::Collect | GcAction::PruneVector => Job::Read,
+                GcAction::Purge | GcAction::PruneVector => Job::Read,
             };
             (record_key, job)
         });
@@ -206,10 +206,10 @@ impl GcVoter {
             // The key counts as done only later, when `JobResult::Stored` reports that the change is on disk.
             (VoterWork::Commit { gc_epoch, .. }, JobResult::GcStarted(before)) => {
                 let version_set = &before.record.version_set;
-                return cx.out.event(Event::Collected {
+                return cx.out.event(Event::GarbageCollected {
                     key: record_key.clone(),
                     gc_epoch: *gc_epoch,
-                    gone: version_set.is_all_tombstones(),
+                    is_purged: version_set.is_all_tombstones(),
                     state: Box::new(version_set.clone()),
                 });
             }
@@ -227,7 +227,7 @@ impl GcVoter {
                 JobResult::Read(local_state),
             ) => {
                 let at = proposed.binary_search_by(|proposed| proposed.record_key.cmp(record_key));
-                if at.is_ok_and(|at| agrees_to_collect(cx, &local_state, &proposed[at])) {
+                if at.is_ok_and(|at| agrees_to_gc(cx, &local_state, &proposed[at])) {
                     agreed.insert(record_key.clone());
                     let of_key = |version_set| min_gc_epoch_for(cx, record_key, version_set);
                     *min_gc_epoch = (*min_gc_epoch).max(local_state.version_set().map_or(0, of_key));
@@ -299,13 +299,13 @@ impl GcVoter {
 }
 
 /// True if this node's record is identical to the one proposed for GC, and may be collected.
-fn agrees_to_collect(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -> bool {
+fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -> bool {
     let LocalRecord::Present(stored) = local_state else {
         return false;
     };
     let version_set = &stored.record.version_set;
     let is_eligible = match candidate.action {
-        GcAction::Collect => {
+        GcAction::Purge => {
             version_set.is_all_tombstones()
                 && is_past_tombstone_age(cx, version_set.modified_at_ms())
         }

@@ -551,7 +551,7 @@ fn gc() -> Vec<Message> {
             is_second_vote: false,
             epoch,
             slot,
-            candidates: vec![candidate(GcAction::Collect), candidate(GcAction::PruneVector)],
+            candidates: vec![candidate(GcAction::Purge), candidate(GcAction::PruneVector)],
         },
         GcMessage::Voted {
             readiness: GcReadiness::Ready,
@@ -570,7 +570,7 @@ fn gc() -> Vec<Message> {
             epoch,
             slot,
             gc_epoch,
-            candidates: vec![candidate(GcAction::Collect)],
+            candidates: vec![candidate(GcAction::Purge)],
         },
         GcMessage::Committed { done: 1 },
         GcMessage::StaleGcEpoch { slot, gc_epoch },

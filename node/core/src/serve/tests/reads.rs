@@ -125,9 +125,9 @@ fn a_read_begins_again_only_if_its_own_slot_is_collected() {
     let mut fixture = Fixture::new(3);
     fixture.get("cart", 2);
     take_fetches(&mut fixture);
-    fence(&mut fixture, "cart", 1);
+    raise_gc_epoch(&mut fixture, "cart", 1);
     assert_eq!(take_fetches(&mut fixture), []);
-    fence(&mut fixture, "cart", 0);
+    raise_gc_epoch(&mut fixture, "cart", 0);
     assert_eq!(take_fetches(&mut fixture).len(), 1);
 }
 
@@ -326,7 +326,7 @@ fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
 #[test]
 fn a_replica_with_an_old_gc_epoch_is_soon_asked_again_although_another_is_asked_too() {
     let mut fixture = Fixture::new(3);
-    fence(&mut fixture, "cart", 0);
+    raise_gc_epoch(&mut fixture, "cart", 0);
     let get = fixture.get("cart", 2);
     let (outdated, id) = take_fetches(&mut fixture)[0];
     let mut response = fetch_reply(id, ReplicaState::Absent);

@@ -255,7 +255,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
     }));
     let tombstone = grant_all_votes(&mut fixture, &key).remove(0);
     let record_key = locate(&fixture, &key).0;
-    let proposed = (digest(&decode(&fixture, &key, &tombstone)), GcAction::Collect);
+    let proposed = (digest(&decode(&fixture, &key, &tombstone)), GcAction::Purge);
     fixture
         .node
         .components

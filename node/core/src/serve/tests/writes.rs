@@ -34,9 +34,9 @@ fn a_copy_counts_under_a_new_configuration_unless_its_directory_is_lost() {
 #[test]
 fn a_write_is_sent_again_only_if_its_own_slot_is_collected() {
     let (mut fixture, _) = put_with_two_of_three_acks();
-    fence(&mut fixture, "cart", 1);
+    raise_gc_epoch(&mut fixture, "cart", 1);
     assert_eq!(fixture.take_replicates(), []);
-    fence(&mut fixture, "cart", 0);
+    raise_gc_epoch(&mut fixture, "cart", 0);
     assert_eq!(fixture.take_replicates().len(), 1);
 }
 
