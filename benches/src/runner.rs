@@ -170,7 +170,7 @@ async fn run_with_driver<D: Driver>(
         inserts: Mutex::new(InsertTracker::new(inserts_max)),
         stats: Mutex::new(OpStats::new()),
     });
-    let workers = load_records(&shared).await?;
+    let workers = populate_records(&shared).await?;
     let counts = run.verify && run.workload == OpMix::Counter;
     let sum_before = if counts {
         sum_of_counters(&shared).await?
@@ -193,7 +193,7 @@ async fn run_with_driver<D: Driver>(
 }
 
 /// Creates the missing records. Returns the clients, each with the contexts of its own records.
-async fn load_records<D: Driver>(
+async fn populate_records<D: Driver>(
     shared: &Arc<RunState<D>>,
 ) -> Result<Vec<LoadClient<D>>, ErrorBody> {
     let run = &shared.options;
@@ -201,7 +201,7 @@ async fn load_records<D: Driver>(
     let own = KeyChooser::new(run.distribution(), run.records.div_ceil(run.clients));
     let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
     let bar = progress_bar(run.records as u64, template);
-    let mut loading = JoinSet::new();
+    let mut populating = JoinSet::new();
     for number in 0..run.clients {
         let worker = LoadClient {
             shared: shared.clone(),
@@ -210,10 +210,10 @@ async fn load_records<D: Driver>(
             write_chooser: own.clone(),
             rng: Pcg64Mcg::seed_from_u64(number as u64),
         };
-        loading.spawn(load_own_records(worker, number, bar.clone()));
+        populating.spawn(populate_own_records(worker, number, bar.clone()));
     }
     let mut workers = Vec::new();
-    while let Some(worker) = loading.join_next().await {
+    while let Some(worker) = populating.join_next().await {
         workers.push(worker.map_err(internal_error)??);
     }
     // The writes of this phase are not part of the measurement.
@@ -222,7 +222,7 @@ async fn load_records<D: Driver>(
 }
 
 /// Reads the records that client `number` owns, and writes those that do not exist.
-async fn load_own_records<D: Driver>(
+async fn populate_own_records<D: Driver>(
     mut worker: LoadClient<D>,
     number: usize,
     bar: ProgressBar,

@@ -56,9 +56,9 @@ pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
 
 /// Returns a client for the writes of a bulk load. They fail if the load ends or gets another owner.
 #[must_use]
-pub fn loading(client: &Client, load: &BulkLoad) -> Client {
+pub fn with_bulk_load_guard(client: &Client, bulk_load: &BulkLoad) -> Client {
     let mut client = client.clone();
-    client.write_guard = Some(WriteGuard::LoadTicket(load.ticket));
+    client.write_guard = Some(WriteGuard::BulkLoadTicket(bulk_load.ticket));
     client
 }
 

@@ -91,13 +91,13 @@ impl<'a> ReplicaCounts<'a> {
 
 /// Computes all preference lists from scratch. Their `length` is at most the number of nodes.
 pub(crate) fn initial_assignment(nodes: &[WeightedNode], partitions: usize, length: usize) -> PreferenceLists {
-    let mut load = ReplicaCounts::new(nodes, length);
+    let mut counts = ReplicaCounts::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
         let mut list = vec![None; length];
         for position in 0..length {
-            let node = load.least_loaded(position, &list);
-            load.add(position, node);
+            let node = counts.least_loaded(position, &list);
+            counts.add(position, node);
             list[position] = Some(node);
         }
         lists.push(list.into_iter().flatten().collect());
@@ -108,14 +108,14 @@ pub(crate) fn initial_assignment(nodes: &[WeightedNode], partitions: usize, leng
 /// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
 /// where a node has left, or where a list was shorter.
 pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> PreferenceLists {
-    let mut load = ReplicaCounts::new(nodes, length);
+    let mut counts = ReplicaCounts::new(nodes, length);
     let mut lists = old;
     // Count the load of the replicas that stay on their nodes.
     for list in &mut lists {
         list.resize(length, None);
         for (position, node) in list.iter().enumerate() {
             if let Some(node) = node {
-                load.add(position, *node);
+                counts.add(position, *node);
             }
         }
     }
@@ -123,8 +123,8 @@ pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, len
     for list in &mut lists {
         for position in 0..length {
             if list[position].is_none() {
-                let node = load.least_loaded(position, list);
-                load.add(position, node);
+                let node = counts.least_loaded(position, list);
+                counts.add(position, node);
                 list[position] = Some(node);
             }
         }
@@ -132,10 +132,10 @@ pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, len
     // First spread each preference list over as many zones as possible. The load balancing that
     // follows keeps the number of zones in each list.
     for list in &mut lists {
-        spread_across_zones(nodes, &mut load, list);
+        spread_across_zones(nodes, &mut counts, list);
     }
     for position in 0..length {
-        balance_position(nodes, &mut load, &mut lists, position);
+        balance_position(nodes, &mut counts, &mut lists, position);
     }
     lists
         .into_iter()
@@ -146,7 +146,7 @@ pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, len
 /// Gives each prefix of a preference list as many zones as possible, since zones may have changed
 /// or been added. A position whose zone is a duplicate gets a node from further back in the list,
 /// or else the least loaded node of a new zone.
-fn spread_across_zones(nodes: &[WeightedNode], load: &mut ReplicaCounts<'_>, list: &mut Vec<Option<usize>>) {
+fn spread_across_zones(nodes: &[WeightedNode], counts: &mut ReplicaCounts<'_>, list: &mut Vec<Option<usize>>) {
     for position in 1..list.len() {
         let used: BTreeSet<usize> = list[..position]
             .iter()
@@ -159,10 +159,10 @@ fn spread_across_zones(nodes: &[WeightedNode], load: &mut ReplicaCounts<'_>, lis
         }
         let behind = list[position + 1..].iter().flatten().copied().find(in_new_zone);
         let free = (0..nodes.len()).filter(in_new_zone);
-        let best = behind.or_else(|| free.min_by(|a, b| load.compare_load(position, *a, *b)));
+        let best = behind.or_else(|| free.min_by(|a, b| counts.compare_load(position, *a, *b)));
         if let Some(node) = best {
             let after = with_node_at(list, position, node);
-            load.record_change(list, &after);
+            counts.record_change(list, &after);
             *list = after;
         }
     }
@@ -172,23 +172,23 @@ fn spread_across_zones(nodes: &[WeightedNode], load: &mut ReplicaCounts<'_>, lis
 /// while that improves the balance.
 fn balance_position(
     nodes: &[WeightedNode],
-    load: &mut ReplicaCounts<'_>,
+    counts: &mut ReplicaCounts<'_>,
     lists: &mut [Vec<Option<usize>>],
     position: usize,
 ) {
     let mut stuck = BTreeSet::new();
     loop {
-        let order = |a: &usize, b: &usize| load.compare_load(position, *a, *b);
+        let order = |a: &usize, b: &usize| counts.compare_load(position, *a, *b);
         let candidates = (0..nodes.len()).filter(|node| !stuck.contains(node));
         let Some(recipient) = candidates.min_by(order) else {
             return;
         };
         let improves_balance = |donor: usize| {
-            let replicas = &load.by_prefix[position];
+            let replicas = &counts.by_prefix[position];
             (replicas[recipient] + 1) * nodes[donor].weight < replicas[donor] * nodes[recipient].weight
         };
         let mut donors: Vec<usize> = (0..nodes.len()).filter(|node| improves_balance(*node)).collect();
-        donors.sort_by(|a, b| load.compare_load(position, *b, *a));
+        donors.sort_by(|a, b| counts.compare_load(position, *b, *a));
         let next_move = donors.into_iter().find_map(|donor| {
             let at = lists
                 .iter()
@@ -199,7 +199,7 @@ fn balance_position(
             Some((donor, at)) => {
                 let before = lists[at].clone();
                 lists[at] = with_node_at(&before, position, recipient);
-                load.record_change(&before, &lists[at]);
+                counts.record_change(&before, &lists[at]);
                 assert_eq!(before[position], Some(donor));
             }
             None => {

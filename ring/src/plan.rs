@@ -216,14 +216,14 @@ impl<'a> SiteReplicas<'a> {
 
     /// Returns the load of the fullest node against the mean. Zero for a site without replicas.
     fn imbalance(self) -> f64 {
-        let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
-            *load.entry(*node).or_default() += 1;
+            *replica_counts.entry(*node).or_default() += 1;
         }
         let mean = ratio(self.replica_count(), self.zones().values().sum());
         let members = self.ring.members_in(self.site);
         let full = members
-            .filter_map(|member| Some(ratio(*load.get(&member.id)?, member.weight.into()) / mean));
+            .filter_map(|member| Some(ratio(*replica_counts.get(&member.id)?, member.weight.into()) / mean));
         full.fold(0.0, f64::max)
     }
 

@@ -39,24 +39,24 @@ fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = quorate_ring::Owners> {
     (0..ring.partitions().count()).map(move |p| ring.partition_owners(Partition(p), placement))
 }
 
-fn load(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
-    let mut load: BTreeMap<NodeId, f64> = ring.members().iter().map(|m| (m.id, 0.0)).collect();
+fn replicas_per_weight(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
+    let mut replicas: BTreeMap<NodeId, f64> = ring.members().iter().map(|m| (m.id, 0.0)).collect();
     for node in lists(ring, n).flatten() {
-        *load.get_mut(&node).unwrap() += 1.0;
+        *replicas.get_mut(&node).unwrap() += 1.0;
     }
     for member in ring.members() {
-        *load.get_mut(&member.id).unwrap() /= f64::from(member.weight);
+        *replicas.get_mut(&member.id).unwrap() /= f64::from(member.weight);
     }
-    load
+    replicas
 }
 
 /// Returns the fullest node's replicas per unit of weight, divided by the mean. One replica is
 /// deducted first, to allow for rounding.
 fn imbalance(ring: &Ring, n: usize) -> f64 {
-    let load = load(ring, n);
+    let replicas = replicas_per_weight(ring, n);
     let weights: f64 = ring.members().iter().map(|m| f64::from(m.weight)).sum();
     let slots = f64::from(ring.partitions().count()) * n.min(ring.members().len()) as f64;
-    let max = load.values().fold(0.0_f64, |a, b| a.max(*b));
+    let max = replicas.values().fold(0.0_f64, |a, b| a.max(*b));
     (max - 1.0) / (slots / weights)
 }
 
@@ -100,8 +100,8 @@ fn equal_nodes_hold_equally_much_at_every_n() {
 fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
     let ring = initial_ring(equal_members(200), 65_536);
     check_distinct(&ring);
-    let load = load(&ring, 3);
-    let max = load.values().fold(0.0_f64, |a, b| a.max(*b));
+    let replicas = replicas_per_weight(&ring, 3);
+    let max = replicas.values().fold(0.0_f64, |a, b| a.max(*b));
     assert!(max / (65_536.0 * 3.0 / 200.0) <= 1.02);
     let mut fewer = equal_members(200);
     fewer.remove(77);

@@ -336,7 +336,7 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
     const CONFIG_ENV_VAR: &str = "CONFIG_OF_FAILING_NODE";
     const SIGABRT: i32 = 6;
     if let Some(path) = env::var_os(CONFIG_ENV_VAR) {
-        let config = quorate_server::load_config(path.as_ref()).unwrap();
+        let config = quorate_server::read_config(path.as_ref()).unwrap();
         thread::spawn(move || quorate_server::serve(&config, false).is_ok());
         let lines = std::io::stdin().lines().count();
         // Left to itself, tokio catches the panic, and the process goes on.

@@ -80,7 +80,7 @@ mod sites;
 mod hanging_disk_reads;
 mod disk_faults;
 mod strong_keys;
-mod swaps;
+mod bulk_loads;
 mod fencing_tokens;
 mod unopenable_store;
 mod upgrade;

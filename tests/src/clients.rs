@@ -19,7 +19,7 @@ pub mod redis;
 pub(crate) mod restores;
 pub(crate) mod revocations;
 pub mod strong;
-pub(crate) mod swaps;
+pub(crate) mod bulk_loads;
 pub mod index_terms;
 pub(crate) mod fencing_tokens;
 pub mod upgrade;

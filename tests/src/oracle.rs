@@ -63,7 +63,7 @@ pub mod sites;
 pub mod sizes;
 pub mod timestamps;
 pub mod strong_availability;
-pub(crate) mod swaps;
+pub(crate) mod bulk_loads;
 pub(crate) mod fencing_tokens;
 pub mod paxos_votes;
 mod zones;

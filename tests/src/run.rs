@@ -98,7 +98,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_bucket_change();
     world.plan_only_copy_losses();
     world.step_fencing_tokens();
-    world.swap_some();
+    world.step_bulk_loads();
     world.plan_strong();
     world.plan_node_loss();
     world.plan_site_partition();
@@ -154,7 +154,7 @@ impl World {
         self.discard_dead_disks();
         self.forget_dead_spares();
         self.complete_upgrade()?;
-        self.abandon_last_load()?;
+        self.abandon_bulk_load()?;
         self.wait_for_refills()?;
         self.write_final_tokens();
         let mut rounds = 0;
@@ -506,8 +506,8 @@ impl World {
             ("deaths", self.crashes),
             ("focused_writes", self.focused_writes),
             ("definitions", self.bucket_changes.oracle.changes()),
-            ("swaps", self.swaps.oracle.swap_count),
-            ("rollbacks", self.swaps.oracle.rollbacks.count()),
+            ("swaps", self.bulk_loads.oracle.swap_count),
+            ("rollbacks", self.bulk_loads.oracle.rollbacks.count()),
             ("tokens", self.tokens.oracle.count()),
             ("revocations", self.revocations.acknowledged.len() as u64),
             ("lost", net.lost),

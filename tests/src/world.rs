@@ -50,7 +50,7 @@ use crate::{
         restores::RestoreClient,
         revocations::Revocations,
         strong::StrongClients,
-        swaps::SwapClients,
+        bulk_loads::BulkLoadClients,
         fencing_tokens::TokenClients,
         upgrade::Upgrade,
         workload::{Attempt, Call, CallOutcome, Workload},
@@ -197,7 +197,7 @@ pub struct World {
     /// The release of each node, and the progress of the upgrade.
     pub upgrade: Upgrade,
     pub(crate) tokens: TokenClients,
-    pub(crate) swaps: SwapClients,
+    pub(crate) bulk_loads: BulkLoadClients,
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
     /// Clients of counters and sets.
@@ -296,7 +296,7 @@ impl World {
             drains: DrainOperator::new(&options),
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChangeClient::new(&options),
-            swaps: SwapClients::new(&options),
+            bulk_loads: BulkLoadClients::new(&options),
             upgrade: Upgrade::new(&options),
             tokens: TokenClients::new(&options),
             strong: StrongClients::new(&options, layout.strong_bucket),
@@ -403,7 +403,7 @@ impl World {
             Event::Upgrade => self.continue_upgrade(),
             Event::Drain => self.step_drains(),
             Event::BucketChange => self.step_bucket_changes(),
-            Event::Swap => self.swap_some(),
+            Event::BulkLoadOp => self.step_bulk_loads(),
             Event::FencingTokenOp => self.step_fencing_tokens(),
             Event::Strong(client) => self.step_strong(client),
             Event::RedisCommand(node, key, waiter) => self.on_redis_command(node, key, waiter),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_wire::{
     BucketChange, BucketInfo, ErrorBody, ErrorCode, Response,
-    bulk_load::{BulkLoad, LoadChange},
+    bulk_load::{BulkLoad, BulkLoadChange},
 };
 
 use super::Admin;
@@ -21,8 +21,8 @@ impl Client {
     /// Returns the handle for writing the new contents of a [bulk load](Admin::begin_load). Its writes fail
     /// with [`UnknownBucket`](ErrorCode::UnknownBucket) once the load has ended or has another owner.
     #[must_use]
-    pub fn loading(&self, load: &BulkLoad) -> Bucket {
-        raw::loading(self, load).bucket(&load.contents)
+    pub fn loading(&self, bulk_load: &BulkLoad) -> Bucket {
+        raw::with_bulk_load_guard(self, bulk_load).bucket(&bulk_load.contents)
     }
 }
 
@@ -52,14 +52,14 @@ impl Admin {
         source: &str,
         lease: Duration,
     ) -> Result<BulkLoad> {
-        let begin = LoadChange::Begin {
+        let begin = BulkLoadChange::Begin {
             source: source.to_owned(),
             lease_ms: u32::try_from(millis_ceil(lease)).unwrap_or(u32::MAX),
         };
         // A second attempt that overtook the first would lose its ticket to it.
-        let info = self.change_loads(bucket, begin, Idempotency::AtMostOnce).await?;
-        let load = info.open_load().cloned();
-        load.ok_or_else(|| {
+        let info = self.change_bulk_load(bucket, begin, Idempotency::AtMostOnce).await?;
+        let bulk_load = info.open_load().cloned();
+        bulk_load.ok_or_else(|| {
             ErrorBody::new(
                 ErrorCode::Internal,
                 "the response does not identify the bulk load",
@@ -69,9 +69,9 @@ impl Admin {
     }
 
     /// Lets the lease of a load begin again. All members agree on that, so renew only every few minutes.
-    pub async fn renew_load(&self, bucket: &str, load: &BulkLoad) -> Result<()> {
-        let renew = LoadChange::Renew(load.ticket);
-        self.change_loads(bucket, renew, Idempotency::Idempotent)
+    pub async fn renew_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<()> {
+        let renew = BulkLoadChange::Renew(bulk_load.ticket);
+        self.change_bulk_load(bucket, renew, Idempotency::Idempotent)
             .await
             .map(drop)
     }
@@ -80,26 +80,26 @@ impl Admin {
     /// all writes of the load are acknowledged. Repeating it is harmless.
     ///
     /// The replaced contents are kept. Older ones are deleted, unless they may have late writes.
-    pub async fn swap(&self, bucket: &str, load: &BulkLoad) -> Result<BucketInfo> {
-        for index in self.bucket(&load.contents).await?.indexes {
-            self.wait_for_index(&load.contents, &index.name).await?;
+    pub async fn swap(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
+        for index in self.bucket(&bulk_load.contents).await?.indexes {
+            self.wait_for_index(&bulk_load.contents, &index.name).await?;
         }
-        self.change_loads(bucket, LoadChange::Swap(load.ticket), Idempotency::Idempotent)
+        self.change_bulk_load(bucket, BulkLoadChange::Swap(bulk_load.ticket), Idempotency::Idempotent)
             .await
     }
 
     /// Ends a load, and deletes its contents. The bucket takes writes again.
-    pub async fn cancel_load(&self, bucket: &str, load: &BulkLoad) -> Result<BucketInfo> {
-        self.change_loads(bucket, LoadChange::Cancel(load.ticket), Idempotency::AtMostOnce)
+    pub async fn cancel_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
+        self.change_bulk_load(bucket, BulkLoadChange::Cancel(bulk_load.ticket), Idempotency::AtMostOnce)
             .await
     }
 
     /// Lets a bucket serve the kept contents `to`, or else those from before the last swap. The replaced
     /// contents are kept. Fails with [`Conflict`](ErrorCode::Conflict) if there are none, or a load is open.
     pub async fn roll_back(&self, bucket: &str, to: Option<&str>) -> Result<BucketInfo> {
-        self.change_loads(
+        self.change_bulk_load(
             bucket,
-            LoadChange::Rollback(to.map(str::to_owned)),
+            BulkLoadChange::Rollback(to.map(str::to_owned)),
             Idempotency::AtMostOnce,
         )
         .await
@@ -107,17 +107,17 @@ impl Admin {
 
     /// Deletes kept contents of a bucket for good, with any late writes.
     pub async fn free_contents(&self, bucket: &str, generation: &str) -> Result<BucketInfo> {
-        self.change_loads(bucket, LoadChange::Free(generation.to_owned()), Idempotency::AtMostOnce)
+        self.change_bulk_load(bucket, BulkLoadChange::Free(generation.to_owned()), Idempotency::AtMostOnce)
             .await
     }
 
-    async fn change_loads(
+    async fn change_bulk_load(
         &self,
         bucket: &str,
-        change: LoadChange,
+        change: BulkLoadChange,
         effect: Idempotency,
     ) -> Result<BucketInfo> {
-        let request = BucketChange::Load(change).for_bucket(bucket);
+        let request = BucketChange::BulkLoad(change).for_bucket(bucket);
         send_request!(self, request.with_timeout(0), effect, Response::Bucket(info) => info)
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, LoadChange, generation_name, split_generation_name,
+        BulkLoad, BulkLoads, KeptContents, BulkLoadChange, generation_name, split_generation_name,
     },
     version::is_zero,
 };
@@ -92,7 +92,8 @@ pub enum BucketChange {
     /// Drops the index of this name.
     DropIndex(String),
     /// Takes a step of a bulk load, or changes the kept contents.
-    Load(LoadChange),
+    #[serde(rename = "load")]
+    BulkLoad(BulkLoadChange),
 }
 
 impl BucketChange {
@@ -112,11 +113,11 @@ impl BucketChange {
             Self::Drop => "drop",
             Self::CreateIndex(_) => "index create",
             Self::DropIndex(_) => "index drop",
-            Self::Load(LoadChange::Begin { .. } | LoadChange::Renew(_)) => "load",
-            Self::Load(LoadChange::Swap(_)) => "swap",
-            Self::Load(LoadChange::Cancel(_)) => "cancel-load",
-            Self::Load(LoadChange::Rollback(_)) => "rollback",
-            Self::Load(LoadChange::Free(_)) => "free",
+            Self::BulkLoad(BulkLoadChange::Begin { .. } | BulkLoadChange::Renew(_)) => "load",
+            Self::BulkLoad(BulkLoadChange::Swap(_)) => "swap",
+            Self::BulkLoad(BulkLoadChange::Cancel(_)) => "cancel-load",
+            Self::BulkLoad(BulkLoadChange::Rollback(_)) => "rollback",
+            Self::BulkLoad(BulkLoadChange::Free(_)) => "free",
         }
     }
 }

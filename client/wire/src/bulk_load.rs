@@ -18,7 +18,7 @@ pub fn split_generation_name(name: &str) -> Option<(&str, u64)> {
 /// A step of a bulk load, or a change of the contents that a bucket keeps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum LoadChange {
+pub enum BulkLoadChange {
     /// Begins a load, and stops the writes of clients. The owner of an open load loses it.
     Begin {
         /// Identifies the data, in at most 64 bytes. An open load of the same source keeps its contents.

@@ -246,7 +246,8 @@ pub enum WriteGuard {
     /// The bucket has this [id](crate::BucketInfo::id), so it has been neither recreated nor swapped.
     BucketId(u64),
     /// The write belongs to the open bulk load with this [ticket](crate::bulk_load::BulkLoad::ticket).
-    LoadTicket(u64),
+    #[serde(rename = "load_ticket")]
+    BulkLoadTicket(u64),
 }
 
 impl Request {

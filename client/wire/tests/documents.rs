@@ -32,7 +32,7 @@ fn a_restore_has_these_bytes() {
 #[test]
 fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
     let write = WriteRequest {
-        guard: Some(WriteGuard::LoadTicket(7)),
+        guard: Some(WriteGuard::BulkLoadTicket(7)),
         ..WriteRequest::default()
     };
     let bytes = rmp_serde::to_vec_named(&write).unwrap();

@@ -240,9 +240,9 @@ impl Node {
     /// Tells the node, at startup, its own address and the known nodes outside the ring.
     pub fn handle_known_members(&mut self, known: &KnownMembers) {
         let SharedState { cluster, out, .. } = &mut self.shared;
-        cluster.load_known_members(out, known);
+        cluster.add_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.components.directory.load_incarnations(incarnations);
+            self.components.directory.restore_incarnations(incarnations);
         }
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;

@@ -61,7 +61,7 @@ use self::{
     local_record::encode_record,
     hint_index::HintIndex,
     job::{ActiveKey, NextWrite, WritePurpose, JobWait},
-    io_batch_state::{Load, JobSlice},
+    io_batch_state::{BatchedRead, JobSlice},
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
@@ -121,7 +121,7 @@ pub(crate) struct Replica {
     /// The store's writes in progress.
     pending_writes: ByIoId<WritePurpose>,
     /// The store's reads in progress.
-    loads: ByIoId<Load>,
+    pending_reads: ByIoId<BatchedRead>,
     slice: JobSlice,
     pub(crate) range_trackers: RangeTrackers,
     /// The last write that the store has completed or refused.
@@ -166,7 +166,7 @@ impl Replica {
             depth: Depth::MIN,
             writes_per_leaf: BTreeMap::new(),
             pending_writes: <_>::default(),
-            loads: <_>::default(),
+            pending_reads: <_>::default(),
             slice: JobSlice::default(),
             range_trackers: RangeTrackers::default(),
             last_completed_write: IoId(0),
@@ -271,7 +271,7 @@ impl Replica {
         let entries = self.active_keys.range(first..);
         entries
             .take_while(move |(location, _)| location.key.token <= *tokens.end())
-            .filter(|(location, entry)| !entry.loading && !location.is_hint())
+            .filter(|(location, entry)| !entry.is_reading && !location.is_hint())
             .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
@@ -389,17 +389,17 @@ impl Replica {
                 || matches!(&job, Job::Coordinate(intent) if intent.is_known_absent) =>
             {
                 let entry = Box::new(ActiveKey {
-                    loading: false,
-                    ..ActiveKey::loading()
+                    is_reading: false,
+                    ..ActiveKey::reading()
                 });
                 self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
-                let mut entry = Box::new(ActiveKey::loading());
+                let mut entry = Box::new(ActiveKey::reading());
                 if let Some(limit) = self.queue_limit(limits, &entry, &job) {
                     return self.reject_at_limit(caller, location, limit);
                 }
-                self.load_key(io_ids, location.clone(), caller.is_background(&job));
+                self.read_key(io_ids, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
                 self.active_keys.insert(location, entry);
             }
@@ -440,7 +440,7 @@ impl Replica {
     }
 
     /// Runs the jobs that have waited for the store to read their key.
-    fn on_key_loaded(
+    fn on_key_read(
         &mut self,
         io_ids: &mut u64,
         location: Location,
@@ -481,7 +481,7 @@ impl Replica {
                 entry.writes.is_empty(),
                 "a read does not replace the state of a write in progress"
             );
-            entry.loading = false;
+            entry.is_reading = false;
             entry.from_cache = false;
             entry.corrupt_bytes = value
                 .ok()
@@ -496,7 +496,7 @@ impl Replica {
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
     fn keep_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
-        if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
+        if entry.is_reading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.active_keys.insert(location, entry);
             return;
         }
@@ -545,14 +545,14 @@ impl Replica {
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
             if !next.changed && entry.must_reread(&job) {
-                self.load_key(io_ids, location.clone(), caller.is_background(&job));
+                self.read_key(io_ids, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.peer_value_bytes();
                 self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front(caller.operation(), (caller, job));
                 if let Some((caller, job)) = new {
                     self.enqueue(&mut entry, caller, job);
                 }
-                entry.loading = true;
+                entry.is_reading = true;
                 break;
             }
             let waits = self.run_job(io_ids, &mut entry, &location, caller, job, &mut next);

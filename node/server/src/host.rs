@@ -13,7 +13,7 @@ mod gauges;
 mod grants;
 pub(crate) mod health;
 mod inbox;
-mod load;
+mod load_reports;
 mod membership;
 mod op_ids;
 pub(crate) mod split_brain;

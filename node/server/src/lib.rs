@@ -48,6 +48,6 @@ pub use self::{
     boot::run::{ExitReason, StopHandle, serve, serve_embedded},
     config::{
         error::ServeError,
-        files::{LoadError, load_config},
+        files::{ConfigFileError, read_config},
     },
 };

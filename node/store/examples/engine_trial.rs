@@ -57,7 +57,7 @@ fn main() -> TrialResult {
     let trial = match arguments.next().as_deref() {
         Some("tables") => many_tables_trial,
         Some("buckets") => many_buckets_trial,
-        Some("load") => load,
+        Some("load") => write_trial,
         _ => {
             return Err("usage: engine_trial [fjall|rocksdb] tables|buckets|load NUMBER...".into());
         }
@@ -103,7 +103,7 @@ fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
     Ok(())
 }
 
-fn load(options: DiskOptions, mib: u64) -> TrialResult {
+fn write_trial(options: DiskOptions, mib: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
     let options = DiskOptions {
         memtable_bytes_max: 32 * MIB,
@@ -112,8 +112,8 @@ fn load(options: DiskOptions, mib: u64) -> TrialResult {
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     let batches = (0..mib * 4).map(|_| random_puts(&mut random, 256, 1, 1_024));
-    let (loaded, took) = timed(|| write_and_read(&mut engine, batches));
-    loaded?;
+    let (written, took) = timed(|| write_and_read(&mut engine, batches));
+    written?;
     println!("  loading takes {took}");
     let status = fs::read_to_string("/proc/self/status")?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

@@ -165,7 +165,7 @@ impl DiskEngine {
             reader,
             writer,
         };
-        let lost_writes = engine.load_own_state(loss).map_err(|error| {
+        let lost_writes = engine.read_node_metadata(loss).map_err(|error| {
             match engine.reader.queue().await_repair() {
                 Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
                     dir: dir.clone(),
@@ -180,7 +180,7 @@ impl DiskEngine {
     }
 
     /// Stores `loss`, and loads the `Meta` table after any necessary repairs. Returns the stored loss.
-    fn load_own_state(
+    fn read_node_metadata(
         &mut self,
         loss: Option<String>,
     ) -> Result<Option<LostWrites>, Box<dyn Error>> {
@@ -194,7 +194,7 @@ impl DiskEngine {
         }
         for repairs in 0..=REPAIRS_MAX {
             self.reader.queue().await_repair()?;
-            match self.writer.lock().load_meta() {
+            match self.writer.lock().read_meta() {
                 Ok(()) => break,
                 Err(error) if repairs == REPAIRS_MAX => return Err(error.into()),
                 Err(_) => {}

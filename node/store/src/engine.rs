@@ -52,7 +52,7 @@ pub struct StorePage {
 pub(crate) fn fill_page<V, T, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
-    load: impl Fn(V) -> Result<Option<T>, E>,
+    read: impl Fn(V) -> Result<Option<T>, E>,
     size: impl Fn(&T) -> usize,
 ) -> Result<(Vec<T>, bool), E> {
     let mut items = Vec::new();
@@ -61,7 +61,7 @@ pub(crate) fn fill_page<V, T, E>(
         if bounds.items_max <= items.len() || (bounds.bytes_max <= bytes && !items.is_empty()) {
             return Ok((items, true));
         }
-        match entry.and_then(&load) {
+        match entry.and_then(&read) {
             Ok(Some(item)) => {
                 bytes += size(&item);
                 items.push(item);
@@ -74,13 +74,13 @@ pub(crate) fn fill_page<V, T, E>(
     Ok((items, false))
 }
 
-/// Like [`fill_page`], for whole values. `load` returns `None` for an entry that has been deleted since.
-pub(crate) fn load_page<V, E>(
+/// Like [`fill_page`], for whole values. `read` returns `None` for an entry that has been deleted since.
+pub(crate) fn read_page<V, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
-    load: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
+    read: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
 ) -> Result<StorePage, E> {
-    let (items, more) = fill_page(bounds, entries, load, |(key, value)| {
+    let (items, more) = fill_page(bounds, entries, read, |(key, value)| {
         key.len() + value.len()
     })?;
     Ok(StorePage { items, more })

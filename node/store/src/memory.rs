@@ -424,7 +424,7 @@ impl Engine for MemoryEngine {
         let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
         let matching =
             entries.filter(|(key, _)| table != Table::Objects || bounds.has_bucket_of(key));
-        engine::load_page(bounds, matching.map(Ok), |(key, value)| {
+        engine::read_page(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
                 let reason = "simulated damage".into();
                 return Err(Unreadable { reason });

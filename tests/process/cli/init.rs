@@ -13,7 +13,7 @@ use std::{
 use quorate_harness::{
     CliResult, Ports, copy_dir, print_log_tail, quorate_in, run_in, signal, wait_until, words,
 };
-use quorate_server::load_config;
+use quorate_server::read_config;
 use tempfile::TempDir;
 
 const ALL_TLS_DIRS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
@@ -336,7 +336,7 @@ fn init_writes_sites_zones_and_names_and_overwrites_nothing() {
     let init =
         "init a.example,site=eu,zone=x 10.0.0.2,site=us --alias db.example --data-dir /srv/db";
     assert_eq!(run(init).json["nodes"][1]["dir"], "cluster/n2");
-    let config = load_config(&dir.path().join("cluster/a/node.toml")).unwrap();
+    let config = read_config(&dir.path().join("cluster/a/node.toml")).unwrap();
     let own = config.own_member().unwrap();
     assert_eq!(
         [own.address, own.site, own.zone],

@@ -8,7 +8,7 @@ mod queries;
 mod disks;
 mod feed;
 mod node_environment;
-mod loads;
+mod bulk_loads;
 mod lock;
 mod node_failures;
 mod killed_commands;

@@ -21,7 +21,7 @@ use quorate_client::{
 };
 use quorate_ring::Ring;
 use quorate_server::{
-    ExitReason, ServeError, StopHandle, access::token::SigningKey, config::NodeConfig, load_config,
+    ExitReason, ServeError, StopHandle, access::token::SigningKey, config::NodeConfig, read_config,
     serve_embedded, view::text::hex,
 };
 use quorate_wire::{
@@ -90,7 +90,7 @@ impl EmbeddedCluster {
 
     /// Loads a node's configuration.
     pub fn config(&self, node: usize) -> NodeConfig {
-        load_config(&self.config_path(node)).unwrap()
+        read_config(&self.config_path(node)).unwrap()
     }
 
     /// Starts a node.
@@ -117,7 +117,7 @@ impl EmbeddedCluster {
     pub fn token_key(&self) -> SigningKey {
         let file = self.node_dir(0).with_file_name("token.key");
         write_secret(&file, &"7b".repeat(32));
-        SigningKey::load(&file).unwrap()
+        SigningKey::read(&file).unwrap()
     }
 
     fn write_node(&self, node: usize) {

@@ -65,7 +65,7 @@ pub enum Call {
     /// A request to a bucket whose history breaks, with its number.
     FencingToken(usize),
     /// A request about bulk loads, with the epoch of its node and the newest one when it was sent.
-    Swap(u64, u64),
+    BulkLoad(u64, u64),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
     /// A request that a node sends for its queued Redis commands. The fields are the index of the strong key,
@@ -716,7 +716,7 @@ impl Workload {
             Call::Admin
             | Call::BucketChange(_)
             | Call::FencingToken(_)
-            | Call::Swap(..)
+            | Call::BulkLoad(..)
             | Call::ReuseId(_)
             | Call::List(_)
             | Call::Query(_)

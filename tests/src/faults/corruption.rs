@@ -186,7 +186,7 @@ impl World {
     }
 
     /// Corrupts a record or a block of contents that are being loaded, served or retained.
-    pub(super) fn corrupt_loaded_record(&mut self) {
+    pub(super) fn corrupt_bulk_loaded_record(&mut self) {
         let node = self.nemesis.disk_rng.index(self.processes.len());
         let replicas = ReplicaLocator::new(self.rings.newest());
         let mut keys = self.record_keys_on(node);

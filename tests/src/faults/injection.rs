@@ -243,7 +243,7 @@ impl World {
             Corruption::AnyRecord => self.corrupt_any_record(),
             Corruption::OnlyCopy => self.lose_any_only_copy(),
             Corruption::AnyHint => self.corrupt_any_hint(),
-            Corruption::LoadedRecord => self.corrupt_loaded_record(),
+            Corruption::BulkLoadedRecord => self.corrupt_bulk_loaded_record(),
             Corruption::BitRot(key) => {
                 if let Some((node, key)) = self.corruptible_copy(key) {
                     if self.options.ring_interval.is_none() {

@@ -84,7 +84,7 @@ pub enum Corruption {
     /// A hint is corrupted or lost on any node.
     AnyHint,
     /// A record or block of the bulk-loaded bucket is corrupted on any node.
-    LoadedRecord,
+    BulkLoadedRecord,
     /// The record of this key is corrupted on one replica.
     BitRot(usize),
     /// One replica silently loses its record of this key.

@@ -63,7 +63,7 @@ impl World {
             Call::Admin
             | Call::BucketChange(_)
             | Call::FencingToken(_)
-            | Call::Swap(..)
+            | Call::BulkLoad(..)
             | Call::Strong(..)
             | Call::RedisQueue(..) => return,
             Call::Write(index) | Call::ReuseId(index) => index.index(),

@@ -24,7 +24,7 @@ pub(super) struct ResultsTable {
 impl ResultsTable {
     /// Reads the table of the workspace at `source`. Adds rows for new mutants, and drops those of mutants
     /// that are gone.
-    pub(super) fn load(source: &Path, mutants: &[Mutant]) -> io::Result<Self> {
+    pub(super) fn read(source: &Path, mutants: &[Mutant]) -> io::Result<Self> {
         let file = source.join("tests/mutants/README.md");
         let text = fs::read_to_string(&file)?;
         let (introduction, old) = text.split_once(HEADER).unwrap_or((&text, ""));
@@ -84,7 +84,7 @@ mod tests {
             test: None,
             edits: Vec::new(),
         });
-        let mut table = ResultsTable::load(source.path(), &mutants).unwrap();
+        let mut table = ResultsTable::read(source.path(), &mutants).unwrap();
         assert_eq!(table.last_detector("a"), "seed 5");
         table.record("b", "seed 2", "durability").unwrap();
         let new = "| `a` | new | seed 5 | age |\n| `b` | new | seed 2 | durability |\n\

@@ -82,7 +82,7 @@ pub fn run_mutants(options: &MutationOptions, print: impl Fn(&str) + Sync) -> Re
             return Err(MutationError::UnknownMutant(name.clone()));
         }
     }
-    let mut table = ResultsTable::load(&options.source, &mutants)?;
+    let mut table = ResultsTable::read(&options.source, &mutants)?;
     let (tested, simulated): (Vec<_>, Vec<_>) = select(mutants.clone(), options)?
         .into_iter()
         .partition(|mutant| mutant.test.is_some());
@@ -336,7 +336,7 @@ esac
                 scenarios: program.clone(),
                 simulator: program.clone(),
             };
-            let table = ResultsTable::load(root, &mutants).unwrap();
+            let table = ResultsTable::read(root, &mutants).unwrap();
             let text = Mutex::new(Vec::new());
             let print = |line: &str| text.lock().unwrap().push(line.to_owned());
             let mutants = select(mutants.to_vec(), &options).unwrap();

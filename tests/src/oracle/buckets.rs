@@ -125,7 +125,7 @@ impl BucketOracle {
             BucketChange::Drop
             | BucketChange::CreateIndex(_)
             | BucketChange::DropIndex(_)
-            | BucketChange::Load(_) => false,
+            | BucketChange::BulkLoad(_) => false,
         };
         if requested.is_none_or(|requested| requested.name != *name || !fits(requested)) {
             return fail(format!(

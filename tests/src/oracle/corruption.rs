@@ -17,7 +17,7 @@ use quorate_wire::Request;
 use super::{
     durability, exempt_if,
     lost_ranges::{LostRecord, ReplicaLocator, contains, overlap},
-    merkle, swaps,
+    merkle, bulk_loads,
 };
 use crate::{
     clients::history::{OpIndex, index_of},
@@ -320,11 +320,11 @@ impl World {
         // A restored node follows its old configuration until it is told, and may be a whole quorum.
         let needs_one = matches!(request, Request::Put(_))
             || self
-                .swaps
+                .bulk_loads
                 .oracle
                 .bucket()
                 .is_some_and(|bucket| bucket.r == 1);
         let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
-        exempt_if(applies, swaps::GUARANTEE, "a node has lost its data")
+        exempt_if(applies, bulk_loads::GUARANTEE, "a node has lost its data")
     }
 }

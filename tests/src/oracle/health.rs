@@ -622,7 +622,7 @@ impl World {
             | Call::Feed(_)
             | Call::BucketChange(_)
             | Call::FencingToken(_)
-            | Call::Swap(..)
+            | Call::BulkLoad(..)
             | Call::Strong(..)
             | Call::RedisQueue(..) => None,
         }

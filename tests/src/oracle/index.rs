@@ -109,7 +109,7 @@ impl World {
         let id = self.index_id();
         let is_of_other_index = |entry: &Bytes| {
             index::record_of(entry).is_some_and(|key| {
-                Some(key.bucket) == self.layout.document_bucket || self.swaps.oracle.retains(key.bucket.0)
+                Some(key.bucket) == self.layout.document_bucket || self.bulk_loads.oracle.retains(key.bucket.0)
             })
         };
         let mut surplus = Vec::new();

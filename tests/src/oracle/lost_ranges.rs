@@ -19,7 +19,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
 use quorate_wire::{LostRange, MaintenanceRequest};
 
-use super::{Violation, CheckResult, convergence::RECOVERY_MAX, swaps, fencing_tokens};
+use super::{Violation, CheckResult, convergence::RECOVERY_MAX, bulk_loads, fencing_tokens};
 use crate::world::World;
 
 const GUARANTEE: &str = "gaps (P1, P8)";
@@ -77,7 +77,7 @@ impl ReplicaLocator {
     pub(crate) fn is_bulk_loaded(&self, bucket: BucketId) -> bool {
         self.catalogue
             .name(bucket)
-            .is_some_and(|name| name.starts_with(swaps::BUCKET))
+            .is_some_and(|name| name.starts_with(bulk_loads::BUCKET))
     }
 
     pub(crate) fn is_strong(&self, bucket: BucketId) -> bool {

@@ -271,7 +271,7 @@ impl World {
                 self.layout.update_owners(config);
                 self.site_oracle.record_config(config);
                 self.tokens.oracle.record_config(config);
-                let result = self.swaps.oracle.record_config(config, self.now);
+                let result = self.bulk_loads.oracle.record_config(config, self.now);
                 self.record_check(result);
                 self.strong.record_config(config, self.now);
                 // Otherwise, only ring changes alter the buckets.
@@ -344,8 +344,8 @@ impl World {
                 self.check_bucket_change(*change_id, response)?;
                 Ok(None)
             }
-            (&Call::Swap(known, newest), _) => self
-                .check_swap(known, newest, &attempt.request, response)
+            (&Call::BulkLoad(known, newest), _) => self
+                .check_bulk_load(known, newest, &attempt.request, response)
                 .or_else(|violation| {
                     let is_exempt = self.exempts_bulk_load(node, &attempt.request, newest);
                     is_exempt.then_some(()).ok_or(violation)

@@ -4,7 +4,7 @@
 use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{OpIdParts, Limit, Request, Response};
 
-use super::{Violation, CheckResult, exempt_if, swaps};
+use super::{Violation, CheckResult, exempt_if, bulk_loads};
 use crate::world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET, rng::nanos};
 
 const GUARANTEE: &str = "definite retry (P6)";
@@ -75,7 +75,7 @@ impl World {
             // A fold forgets too. Only simulated clusters fold within seconds.
             let compacts_after = nanos(self.options.limits.tombstone_age);
             let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
-                || write.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters();
+                || write.bucket.starts_with(bulk_loads::BUCKET) && self.bulk_loads.oracle.has_counters();
             let is_compacted = is_counter && compacts_after < RETRY_WINDOW;
             let window = if is_compacted { compacts_after } else { RETRY_WINDOW };
             // A node that does not know the time yet dates a write by its own clock, and an increment by

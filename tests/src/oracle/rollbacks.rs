@@ -1,17 +1,17 @@
 //! Rollbacks: a bucket returns to exactly the contents that were requested, and retains those that it leaves.
 //!
 //! The oracle works out for itself which contents preceded the last swap. It checks each configuration and
-//! each response against that. `swaps` checks that reads then find the keys of those contents.
+//! each response against that. `bulk_loads` checks that reads then find the keys of those contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::cluster::buckets::Bucket;
 use quorate_wire::{
     BucketChange, BucketRequest, ErrorCode, Request, Response,
-    bulk_load::{KeptContents, LoadChange},
+    bulk_load::{KeptContents, BulkLoadChange},
 };
 
-use super::{Violation, CheckResult, swaps::served_generation};
+use super::{Violation, CheckResult, bulk_loads::served_generation};
 
 const GUARANTEE: &str = "rollback";
 
@@ -32,7 +32,7 @@ pub(crate) struct RollbackOracle {
     /// The arguments of the rollbacks that were requested.
     requested: BTreeSet<Option<String>>,
     /// The contents of each load, by its ticket.
-    loads: BTreeMap<u64, String>,
+    bulk_loads: BTreeMap<u64, String>,
     /// The contents that each index id belongs to.
     indexes: BTreeMap<u64, String>,
 }
@@ -63,7 +63,7 @@ impl BucketState {
             .bucket
             .info
             .open_load()
-            .filter(|load| load.contents == new);
+            .filter(|bulk_load| bulk_load.contents == new);
         let is_gone = |kept: &KeptContents| {
             kept.contents != new
                 && self.retained(&kept.contents).is_none()
@@ -82,7 +82,7 @@ impl BucketState {
         let left = self
             .retained(&old)
             .ok_or("the contents that were served are not retained")?;
-        if !left.may_have_late_writes && swapped.is_none_or(|load| !load.confirmed) {
+        if !left.may_have_late_writes && swapped.is_none_or(|bulk_load| !bulk_load.confirmed) {
             return Err("contents that nodes may still write are not marked");
         }
         if self.bucket.info.feed_starts == before.bucket.info.feed_starts {
@@ -113,7 +113,7 @@ impl RollbackOracle {
 
     /// Records that the operator has requested a change.
     pub(crate) fn record_request(&mut self, change: &BucketChange) {
-        if let BucketChange::Load(LoadChange::Rollback(to)) = change {
+        if let BucketChange::BulkLoad(BulkLoadChange::Rollback(to)) = change {
             self.requested.insert(to.clone());
         }
     }
@@ -168,9 +168,9 @@ impl RollbackOracle {
                 return Err(violation("the index belongs to other contents"));
             }
         }
-        let load = bucket.info.open_load();
-        self.loads
-            .extend(load.map(|load| (load.ticket, load.contents.clone())));
+        let bulk_load = bucket.info.open_load();
+        self.bulk_loads
+            .extend(bulk_load.map(|bulk_load| (bulk_load.ticket, bulk_load.contents.clone())));
         self.by_epoch.insert(epoch, state);
         Ok(())
     }
@@ -187,7 +187,7 @@ impl RollbackOracle {
             return Ok(());
         };
         let BucketRequest::Change {
-            change: BucketChange::Load(change),
+            change: BucketChange::BulkLoad(change),
             ..
         } = &timed.action
         else {
@@ -195,16 +195,16 @@ impl RollbackOracle {
         };
         let since = |epoch: u64| self.by_epoch.range(epoch..).map(|(_, state)| state);
         let is_valid = match (change, response) {
-            (LoadChange::Rollback(to), Response::Bucket(_)) => {
+            (BulkLoadChange::Rollback(to), Response::Bucket(_)) => {
                 since(known + 1).any(|state| state.rollback_args.contains(to))
             }
-            (LoadChange::Rollback(to), Response::Error(error))
+            (BulkLoadChange::Rollback(to), Response::Error(error))
                 if error.code == ErrorCode::Conflict =>
             {
                 since(known).any(|state| state.target(to.as_ref()).is_none())
             }
-            (LoadChange::Swap(ticket), Response::Bucket(_)) => {
-                since(known).any(|state| self.loads.get(ticket) == Some(&served_generation(&state.bucket)))
+            (BulkLoadChange::Swap(ticket), Response::Bucket(_)) => {
+                since(known).any(|state| self.bulk_loads.get(ticket) == Some(&served_generation(&state.bucket)))
             }
             _ => true,
         };

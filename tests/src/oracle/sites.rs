@@ -80,8 +80,8 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
     };
     let buckets = catalogue.list().into_iter().flat_map(|info| {
         let kept = info.kept().iter().map(|kept| &kept.contents);
-        let loading = info.open_load().map(|load| &load.contents);
-        let names = kept.chain(loading).chain([&info.name]);
+        let bulk_loading = info.open_load().map(|bulk_load| &bulk_load.contents);
+        let names = kept.chain(bulk_loading).chain([&info.name]);
         names
             .filter_map(|name| catalogue.find(name).ok())
             .collect::<Vec<_>>()

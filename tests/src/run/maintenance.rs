@@ -14,7 +14,7 @@ use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 use crate::{
     clients::{history::index_of, expiring_keys},
     options::{Options, STRONG_BUCKET},
-    oracle::{CheckResult, maintenance, swaps, fencing_tokens},
+    oracle::{CheckResult, maintenance, bulk_loads, fencing_tokens},
     world::{
         Event, World,
         key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
@@ -226,7 +226,7 @@ impl World {
             let waits = found.any(|found| {
                 found.defect == Defect::Suspect
                     || found.bucket.starts_with(expiring_keys::PREFIX)
-                    || found.bucket.starts_with(swaps::BUCKET) && self.swaps.oracle.has_counters()
+                    || found.bucket.starts_with(bulk_loads::BUCKET) && self.bulk_loads.oracle.has_counters()
                     || fencing_tokens::BUCKETS.contains(&&found.bucket[..])
                     || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET, DOCUMENT_BUCKET]
                         .contains(&&found.bucket[..])

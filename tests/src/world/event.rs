@@ -96,7 +96,7 @@ pub enum Event {
     /// A client uses a bucket whose history breaks.
     FencingTokenOp,
     /// A client loads, reads or writes the bucket that is swapped.
-    Swap,
+    BulkLoadOp,
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.

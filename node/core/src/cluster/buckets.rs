@@ -102,7 +102,7 @@ impl Bucket {
 
 /// What clients do not see of a bucket's loads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Hidden {
+struct BulkLoadState {
     /// The id of each hidden contents, and the ids of its indexes by name.
     #[serde(rename = "contents")]
     generations: BTreeMap<u64, BTreeMap<String, u64>>,
@@ -127,8 +127,8 @@ struct CatalogueEntry {
         deserialize_with = "shared"
     )]
     info: Arc<BucketInfo>,
-    #[serde(rename = "h", default, skip_serializing_if = "Hidden::is_unused")]
-    hidden: Hidden,
+    #[serde(rename = "h", default, skip_serializing_if = "BulkLoadState::is_unused")]
+    bulk_state: BulkLoadState,
 }
 
 impl CatalogueEntry {
@@ -136,7 +136,7 @@ impl CatalogueEntry {
         Self {
             id,
             floor_gc_epoch: 0,
-            hidden: Hidden::default(),
+            bulk_state: BulkLoadState::default(),
             info: Arc::new(info),
         }
     }
@@ -749,7 +749,7 @@ impl Catalogue {
 }
 
 mod history;
-mod loads;
+mod bulk_loads;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -44,7 +44,7 @@ fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
 
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
-    /// after `load_known_members`, which loads the previously announced address from disk.
+    /// after `add_known_members`, which loads the previously announced address from disk.
     pub(crate) fn set_own_address(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.set_own_address(own);
         self.correct_own_address(out);
@@ -52,7 +52,7 @@ impl Cluster {
 
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
     /// that an earlier process has stored on disk.
-    pub(crate) fn load_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
+    pub(crate) fn add_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.configured {
             // The file lists a founder for ever. If one has left the ring and still matters, the stored list
             // has it. Otherwise garbage collection would wait for it again after each restart.

@@ -7,7 +7,7 @@
 //!
 //! - `staging`, `ring_commands` and `ring_status` serve an operator's requests about the ring.
 //! - `buckets`, `access` and `finalize_upgrade` make the changes that leave the ring as it is, through `config_change`.
-//! - `leases` cancels abandoned bulk loads.
+//! - `bulk_load_leases` cancels abandoned bulk loads.
 //! - `fencing` holds back or rejects messages that were sent under another configuration.
 //!
 //! Not decided here: how data follows a new ring (`rebalance`).
@@ -19,7 +19,7 @@ pub(crate) mod config_change;
 pub(crate) mod fencing;
 pub(crate) mod finalize_upgrade;
 pub(crate) mod version_floors;
-pub(crate) mod leases;
+pub(crate) mod bulk_load_leases;
 mod paxos;
 mod stage_broadcast;
 pub(crate) mod staging;

@@ -551,7 +551,7 @@ impl AntiEntropy {
     }
 
     /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
-    pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(crate) fn usage(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.responses.len(), PENDING_RESPONSES_MAX),
@@ -598,7 +598,7 @@ impl AntiEntropy {
     ) -> Option<String> {
         let process_id = self.forest.next_process_to_trust_seal();
         let mut next = MerkleForest::new(&cluster.context_key, cluster.me, process_id, cluster.tree_depth());
-        next.load_hash_page(&Ok(stored), false, &cluster.catalogue);
+        next.restore_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {
                 next.find_mismatch(

@@ -192,8 +192,8 @@ impl HintedHandoff {
     }
 
     /// Returns the number of peers' requests for hints in progress, and the limit on that number.
-    pub(crate) fn inquiries_load(&self) -> (usize, usize) {
-        self.lookups.load()
+    pub(crate) fn lookup_usage(&self) -> (usize, usize) {
+        self.lookups.usage()
     }
 
     /// The time at which the node must next call [`deliver`](Self::deliver).

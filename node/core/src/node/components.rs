@@ -10,7 +10,7 @@ use quorate_gossip::Instant;
 use crate::{
     cluster::{Cluster, options::Options},
     maintain::{
-        agreement::{Agreement, fencing::Fencing, leases::Leases, staging::Staging},
+        agreement::{Agreement, fencing::Fencing, bulk_load_leases::BulkLoadLeases, staging::Staging},
         anti_entropy::{AntiEntropy, site_lag::SiteLags},
         expiry::Expiry,
         gc::TombstoneGc,
@@ -66,7 +66,7 @@ pub(crate) struct Components {
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: Agreement,
     pub(crate) staging: Staging,
-    pub(crate) leases: Leases,
+    pub(crate) leases: BulkLoadLeases,
     pub(crate) fencing: Fencing,
     /// The progress that the other members have reported.
     pub(crate) reports: ProgressReports,
@@ -107,7 +107,7 @@ impl Components {
             directory: DirectoryState::new(identity, now),
             agreement: Agreement::new(&stored, cluster),
             staging: Staging::new(stored.staged, cluster.config.epoch),
-            leases: Leases::default(),
+            leases: BulkLoadLeases::default(),
             fencing: Fencing::default(),
             reports: ProgressReports::new(cluster, rebalance.is_clean()),
             polling: ProgressPoller::default(),

@@ -116,7 +116,7 @@ impl Components {
             let config = &cx.cluster.config;
             let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
             self.leases
-                .cancel_abandoned_load(cx, &mut self.agreement, voters);
+                .cancel_abandoned(cx, &mut self.agreement, voters);
         }
         self.start_due_work(cx);
     }

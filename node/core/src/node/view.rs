@@ -498,9 +498,9 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
-        let postponed = self.components.fencing.postponed_load();
+        let postponed = self.components.fencing.postponed_usage();
         let hints = self.shared.replica.hints().bytes_used_and_limit();
-        let inquiries = self.components.hints.inquiries_load();
+        let inquiries = self.components.hints.lookup_usage();
         let mut gauges = vec![
             (
                 "requests_in_flight",
@@ -558,7 +558,7 @@ impl<'a> StateView<'a> {
                 self.shared.cluster.limits.corrupt_records_max,
             ),
         ];
-        let (tasks, tasks_max) = self.components.gc.voter.load();
+        let (tasks, tasks_max) = self.components.gc.voter.usage();
         gauges.push(("gc_tasks", tasks, tasks_max));
         let waiting = self.components.gc.candidates.waiting_count();
         gauges.push(("gc_waiting", waiting, crate::maintain::gc::CANDIDATES_MAX));
@@ -569,7 +569,7 @@ impl<'a> StateView<'a> {
                 pool.max_concurrent_reads(&self.shared.cluster.limits),
             ));
         }
-        gauges.extend(self.components.anti_entropy.load());
+        gauges.extend(self.components.anti_entropy.usage());
         gauges
     }
 

@@ -9,13 +9,13 @@ use crate::{replica::location::Location, storage::IoId};
 pub(super) struct JobSlice {
     /// How many slices have begun and not ended. Inner ones are part of the outermost.
     pub(super) nesting_depth: usize,
-    pub(super) load: Load,
+    pub(super) read: BatchedRead,
     pub(super) batch: Option<OpenBatch>,
 }
 
 /// Keys that one command reads.
 #[derive(Debug, Default)]
-pub(super) struct Load {
+pub(super) struct BatchedRead {
     pub(super) locations: SmallVec<[Location; 1]>,
     /// True if a client waits for one of them.
     pub(super) is_urgent: bool,

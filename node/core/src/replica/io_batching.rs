@@ -30,14 +30,14 @@ impl Replica {
             return;
         }
         self.slice.close_batch();
-        if self.slice.load.locations.is_empty() {
+        if self.slice.read.locations.is_empty() {
             return;
         }
-        let load = std::mem::take(&mut self.slice.load);
+        let read = std::mem::take(&mut self.slice.read);
         let io_id = next_io_id(io_ids);
-        let background = !load.is_urgent;
+        let background = !read.is_urgent;
         let place = |location: &Location| (location.table(), location.store_key());
-        self.commands.push_back(match &load.locations[..] {
+        self.commands.push_back(match &read.locations[..] {
             [only] => {
                 let (table, key) = place(only);
                 Command::Read {
@@ -56,7 +56,7 @@ impl Replica {
                 }
             }
         });
-        self.loads.insert(io_id, load);
+        self.pending_reads.insert(io_id, read);
     }
 
     pub(crate) fn poll_command(&mut self) -> Option<Command> {
@@ -69,10 +69,10 @@ impl Replica {
         Some(command)
     }
 
-    pub(super) fn load_key(&mut self, io_ids: &mut u64, location: Location, background: bool) {
+    pub(super) fn read_key(&mut self, io_ids: &mut u64, location: Location, background: bool) {
         self.begin_slice();
-        self.slice.load.locations.push(location);
-        self.slice.load.is_urgent |= !background;
+        self.slice.read.locations.push(location);
+        self.slice.read.is_urgent |= !background;
         self.end_slice(io_ids);
     }
 
@@ -84,15 +84,15 @@ impl Replica {
         io_id: IoId,
         values: impl IntoIterator<Item = Result<Option<Bytes>, Unreadable>>,
     ) {
-        let Some(load) = self.loads.remove(&io_id) else {
+        let Some(read) = self.pending_reads.remove(&io_id) else {
             return;
         };
         let mut values = values.into_iter();
         self.begin_slice();
-        for location in load.locations {
+        for location in read.locations {
             match values.next().filter(|_| self.last_io_before_gap < io_id) {
-                Some(value) => self.on_key_loaded(io_ids, location, value),
-                None => self.load_key(io_ids, location, !load.is_urgent),
+                Some(value) => self.on_key_read(io_ids, location, value),
+                None => self.read_key(io_ids, location, !read.is_urgent),
             }
         }
         self.end_slice(io_ids);

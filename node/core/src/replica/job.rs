@@ -348,7 +348,7 @@ pub(crate) type Callers = SmallVec<[(Caller, Option<AcceptorVote>); 1]>;
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct ActiveKey {
-    pub(crate) loading: bool,
+    pub(crate) is_reading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) from_cache: bool,
     /// True if a job has read the key. Only then is its absence worth caching.
@@ -372,7 +372,7 @@ impl ActiveKey {
     /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run at once.
     pub(crate) fn cached(local: LocalRecord) -> Self {
         Self {
-            loading: false,
+            is_reading: false,
             from_cache: true,
             skips_cache: false,
             was_read: false,
@@ -386,9 +386,9 @@ impl ActiveKey {
     }
 
     /// Makes the `ActiveKey` for a key whose record must be read from the store.
-    pub(crate) fn loading() -> Self {
+    pub(crate) fn reading() -> Self {
         Self {
-            loading: true,
+            is_reading: true,
             from_cache: false,
             skips_cache: false,
             was_read: false,

@@ -32,10 +32,10 @@ impl Replica {
     ) {
         let is_hot = entry.writes.len() >= limits.key_writes_max;
         let should_wait =
-            entry.loading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
+            entry.is_reading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
         match self.queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
-            Some(limit) if entry.loading => self.reject_at_limit(caller, location.clone(), limit),
+            Some(limit) if entry.is_reading => self.reject_at_limit(caller, location.clone(), limit),
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
                 let result = JobResult::Read(entry.durable.clone());

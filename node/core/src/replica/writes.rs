@@ -29,7 +29,7 @@ impl Replica {
         extra: Option<Write>,
         callers: Callers,
     ) {
-        assert!(!entry.loading, "a key is read before it is written");
+        assert!(!entry.is_reading, "a key is read before it is written");
         assert!(
             !matches!(entry.latest, LocalRecord::Unreadable),
             "an unreadable record is not stored as absent"

@@ -119,7 +119,7 @@ pub(crate) fn validate(
         .catalogue
         .check_writable(&request.bucket, &bucket)?
     {
-        require_ticket(request, source)?;
+        require_bulk_load_ticket(request, source)?;
         if bucket.info.site_count() > 1 {
             // Every site serves the loaded contents from the swap on.
             request.sites = Some(Sites::All);
@@ -210,10 +210,10 @@ fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
 }
 
 /// Rejects a client's write to the contents of an open load if it has no ticket.
-fn require_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
+fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
     // A 0.4 node that has yet to learn the cluster version removes the ticket when it forwards a write.
     if matches!(source, WriteSource::Forwarded { .. })
-        || matches!(request.guard, Some(WriteGuard::LoadTicket(_)))
+        || matches!(request.guard, Some(WriteGuard::BulkLoadTicket(_)))
     {
         return Ok(());
     }

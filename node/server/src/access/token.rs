@@ -79,7 +79,7 @@ impl SigningKey {
     }
 
     /// Reads a key from a private file that holds its [`secret_line`](Self::secret_line).
-    pub fn load(path: &Path) -> Result<Self, ServeError> {
+    pub fn read(path: &Path) -> Result<Self, ServeError> {
         Ok(Self::from_seed(read_key_file(path)?.secret))
     }
 

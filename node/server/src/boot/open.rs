@@ -31,7 +31,7 @@ use crate::{
     config::{
         MemberConfig, NodeConfig,
         error::ServeError,
-        files::{KeyFile, endpoint_keys, load_credentials, read_key_file},
+        files::{KeyFile, endpoint_keys, read_credentials, read_key_file},
     },
     dev::partition::NetworkPartition,
     host::split_brain::ProcessIdentity,
@@ -90,7 +90,7 @@ pub(super) fn boot(
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
     let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
-    let credentials = load_credentials(config)?;
+    let credentials = read_credentials(config)?;
     let cluster = credentials.identity().cluster;
     let KeyFile { secret, token_keys: tokens } = read_key_file(&config.tls.cluster_key)?;
     let me = config

@@ -80,7 +80,7 @@ pub(super) fn bootstrap_info(dir: &Path, at_ms: Option<u64>) -> Result<Bootstrap
             },
         )?;
     }
-    Ok(load(&file)?.unwrap_or_default())
+    Ok(read_toml(&file)?.unwrap_or_default())
 }
 
 /// Acts on the claim that has stopped an earlier process, if any: keeps this cluster, rejoins the original
@@ -93,7 +93,7 @@ pub(super) fn resolve_cluster_claim(
 ) -> Result<(), ServeError> {
     let dir = &config.data_dir;
     let file = dir.join(CLAIM_FILE);
-    let Some(mut claim) = load::<ClusterClaim>(&file)? else {
+    let Some(mut claim) = read_toml::<ClusterClaim>(&file)? else {
         return Ok(());
     };
     let is_undecided = claim.rejoin_via.is_empty();
@@ -169,7 +169,7 @@ fn read_if_exists(file: &Path) -> Result<Option<String>, ServeError> {
     }
 }
 
-fn load<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
+fn read_toml<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
     let parsed = read_if_exists(file)?.map(|text| toml::from_str(&text)).transpose();
     parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
 }

@@ -19,7 +19,7 @@ use crate::{
     access::token::TokenVerifier,
     config::{
         error::ServeError,
-        files::{LoadError, PublicTls, load_config, load_credentials, read_key_file},
+        files::{ConfigFileError, PublicTls, read_config, read_credentials, read_key_file},
     },
     host::Host,
     quic::accept::server_config,
@@ -39,7 +39,7 @@ pub(super) struct Reloader {
 #[derive(Debug, thiserror::Error)]
 enum ReloadError {
     #[error(transparent)]
-    Load(#[from] LoadError),
+    ConfigFile(#[from] ConfigFileError),
     #[error(transparent)]
     Serve(#[from] ServeError),
     #[error(transparent)]
@@ -78,16 +78,16 @@ impl Reloader {
         revoked.extend(self.host.revoked_tokens.load().iter());
         self.host.set_revoked_tokens(revoked);
 
-        let mut config = load_config(&self.file)?;
+        let mut config = read_config(&self.file)?;
         config.name.clone_from(&self.name);
         config.validate().map_err(ServeError::from)?;
-        let credentials = load_credentials(&config)?;
+        let credentials = read_credentials(&config)?;
         if credentials.identity().cluster != self.host.cluster {
             return Err(ReloadError::OtherCluster);
         }
         let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.token_keys);
         let server = server_config(&credentials, self.host.buffers.budget)?;
-        let public = PublicTls::load(&config)?;
+        let public = PublicTls::read(&config)?;
         self.host.renew_credentials(Arc::new(credentials))?;
         self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));

@@ -127,7 +127,7 @@ enum ProcessMode {
 
 fn run(config: &NodeConfig, stop: &StopHandle, process: ProcessMode) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
-    dns_cache::load(&config.data_dir);
+    dns_cache::restore(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
         if process == ProcessMode::Standalone {
@@ -381,7 +381,7 @@ fn build_server(
 ) -> Result<Server, ServeError> {
     let endpoint = build_quic_endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
-    let (public_tls, tls) = watch::channel(files::PublicTls::load(config)?);
+    let (public_tls, tls) = watch::channel(files::PublicTls::read(config)?);
     let member = config.own_member();
     let member = member.map_err(|error| ServeError::config(&error))?;
     let http_bound = http.local_addr().map_err(ServeError::Start)?;

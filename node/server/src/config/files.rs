@@ -22,7 +22,7 @@ const KEY_BYTES: usize = 32;
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub enum ConfigFileError {
     /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     Read {
@@ -42,13 +42,13 @@ pub enum LoadError {
 }
 
 /// Reads a configuration file. Does not validate it, because command-line flags may still change it.
-pub fn load_config(path: &Path) -> Result<NodeConfig, LoadError> {
-    let text = fs::read_to_string(path).map_err(|source| LoadError::Read {
+pub fn read_config(path: &Path) -> Result<NodeConfig, ConfigFileError> {
+    let text = fs::read_to_string(path).map_err(|source| ConfigFileError::Read {
         path: path.to_owned(),
         source,
     })?;
     let dir = path.parent().unwrap_or_else(|| Path::new(""));
-    let parsed = NodeConfig::parse(&text, dir).map_err(|source| LoadError::Parse {
+    let parsed = NodeConfig::parse(&text, dir).map_err(|source| ConfigFileError::Parse {
         path: path.to_owned(),
         source,
     });
@@ -57,7 +57,7 @@ pub fn load_config(path: &Path) -> Result<NodeConfig, LoadError> {
 }
 
 /// Loads the certificate, and checks that it belongs to this node.
-pub(crate) fn load_credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
+pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
     let credentials = Credentials::load(&config.tls.ca, &config.tls.cert, &config.tls.key)?;
     let identity = credentials.identity();
     if identity.role != Role::Node || identity.name != config.name {
@@ -87,11 +87,11 @@ pub(crate) struct PublicCertificate {
 }
 
 impl PublicTls {
-    pub(crate) fn load(config: &NodeConfig) -> Result<Self, ServeError> {
+    pub(crate) fn read(config: &NodeConfig) -> Result<Self, ServeError> {
         let (redis, redis_certificate) =
-            load_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?;
+            read_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?;
         let (http, http_certificate) =
-            load_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?;
+            read_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?;
         Ok(Self {
             redis,
             http,
@@ -102,7 +102,7 @@ impl PublicTls {
 }
 
 /// Loads the certificate that `setting` names, or else the node's own.
-fn load_tls_acceptor(
+fn read_tls_acceptor(
     config: &NodeConfig,
     setting: &'static str,
     other: Option<&CertificateFiles>,

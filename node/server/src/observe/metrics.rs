@@ -45,7 +45,7 @@ use self::{
     register::{Label, register_family, register},
     gossip::GossipMetrics,
     hints::HintMetrics,
-    load::Load,
+    load::LoadHistory,
     op_label::OPS,
     reads::ReadMetrics,
 };
@@ -125,7 +125,7 @@ struct RequestSeries {
 pub(crate) struct Metrics {
     registry: Registry,
     requests: [[RequestSeries; OUTCOMES.len()]; OPS.len()],
-    pub(crate) load: Load,
+    pub(crate) load: LoadHistory,
     pub(crate) sync_latency: Histogram,
     pub(crate) engine: EngineMetrics,
     pub(crate) corrupt_records: Counter,
@@ -237,7 +237,7 @@ impl Metrics {
         };
         Self {
             requests: served,
-            load: Load::new(),
+            load: LoadHistory::new(),
             sync_latency,
             engine,
             responses,

@@ -132,7 +132,7 @@ impl Scripts {
         self.cache().get(user, &sha.to_ascii_lowercase())
     }
 
-    async fn load(
+    async fn get_or_compile(
         &self,
         keys: &KeyQueues,
         user: &str,
@@ -172,7 +172,7 @@ impl Scripts {
                 || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
             self.find_by_sha(user, &args[0]).ok_or_else(unknown)?
         } else {
-            self.load(keys, user, &args[0]).await?
+            self.get_or_compile(keys, user, &args[0]).await?
         };
         Ok(ScriptCall {
             script,
@@ -193,7 +193,7 @@ impl Scripts {
         let is_flush_mode =
             |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
-            (b"load", [source]) => Ok(Reply::text(self.load(keys, user, source).await?.sha())),
+            (b"load", [source]) => Ok(Reply::text(self.get_or_compile(keys, user, source).await?.sha())),
             (b"exists", shas @ [_, ..]) => {
                 let known = shas
                     .iter()

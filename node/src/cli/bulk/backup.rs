@@ -138,7 +138,7 @@ impl BackupArgs {
             return self.inspect(out);
         };
         let began = Instant::now();
-        let keys = Arc::new(BackupKeys::load(&self.recipients, &self.chain.identity)?);
+        let keys = Arc::new(BackupKeys::from_args(&self.recipients, &self.chain.identity)?);
         if keys.decrypts() && !keys.encrypts() {
             return Err(Failure::usage(
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",

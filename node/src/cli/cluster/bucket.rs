@@ -193,10 +193,10 @@ fn bucket_line(bucket: &BucketInfo) -> String {
 /// Returns the line of a bucket, and one for each of its hidden contents.
 fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
     let mut lines = vec![bucket_line(bucket)];
-    if let Some(load) = bucket.open_load() {
+    if let Some(bulk_load) = bucket.open_load() {
         lines.push(format!(
             "  {}: being loaded; the bucket rejects writes",
-            load.contents
+            bulk_load.contents
         ));
     }
     for retained in bucket.kept() {

@@ -25,7 +25,7 @@ impl SecretArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
         let mut data = BTreeMap::new();
         for dir in &self.dirs {
-            let node = IssuedCert::load(dir)?.identity.name;
+            let node = IssuedCert::read(dir)?.identity.name;
             for (file, key) in [
                 ("ca.pem", "ca.pem".to_owned()),
                 ("cluster.key", "cluster.key".to_owned()),

@@ -173,7 +173,7 @@ pub(super) struct IssuedCert {
 }
 
 impl IssuedCert {
-    pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
         let mut files = ["node.pem", "client.pem"].into_iter();
         let Some(file) = files.find(|file| dir.join(file).exists()) else {
             let dir = dir.display();
@@ -257,7 +257,7 @@ fn expiry_after(expires: Duration) -> Result<u64, Failure> {
 }
 
 impl CertificateAuthority {
-    pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
         let read = |name: &str| {
             let path = dir.join(name);
             let text = fs::read_to_string(&path);
@@ -299,7 +299,7 @@ impl CertificateAuthority {
 
     /// Loads the certificate in `dir`, and checks that it belongs to this cluster.
     pub(super) fn read_issued(&self, dir: &Path) -> Result<IssuedCert, Failure> {
-        let cert = IssuedCert::load(dir)?;
+        let cert = IssuedCert::read(dir)?;
         if cert.identity.cluster != self.cluster {
             let path = dir.join(cert.file);
             let message = format!(
@@ -364,7 +364,7 @@ pub(crate) fn issue_node(
     name: &str,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
-    let authority = CertificateAuthority::load(ca)?;
+    let authority = CertificateAuthority::read(ca)?;
     let identity = identity(authority.cluster, Role::Node, name)?;
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, hosts, &key, expires)?;
@@ -384,7 +384,7 @@ pub(crate) fn issue_client(
     out: &Path,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
-    let authority = CertificateAuthority::load(ca)?;
+    let authority = CertificateAuthority::read(ca)?;
     let role = match user.checked_role()? {
         message::Role::Read => Role::Read,
         message::Role::Write => Role::Write,
@@ -411,7 +411,7 @@ pub(super) fn renew(
     expires: Option<Duration>,
     format: OutputFormat,
 ) -> Result<(), Failure> {
-    let mut authority = CertificateAuthority::load(ca)?;
+    let mut authority = CertificateAuthority::read(ca)?;
     if dirs.is_empty() {
         let (certificate, expires) =
             self_signed(&authority.signer.subject, authority.issuer.key(), expires)?;
@@ -468,7 +468,7 @@ pub(crate) fn issue_token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> R
         scoped: user.scoped,
         expires,
     };
-    let key = SigningKey::load(&ca.join(TOKEN_KEY)).map_err(|error| {
+    let key = SigningKey::read(&ca.join(TOKEN_KEY)).map_err(|error| {
         Failure::usage(format!(
             "{error}; to create tokens, --ca must be the directory that `quorate tls ca` wrote"
         ))

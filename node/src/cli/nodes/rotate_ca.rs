@@ -74,7 +74,7 @@ pub(crate) struct RotationArgs {
 impl RotateCommand {
     pub(super) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         let (Self::Trust { holders, .. } | Self::Sign(holders) | Self::Retire(holders)) = &self;
-        let authority = CertificateAuthority::load(&holders.ca)?;
+        let authority = CertificateAuthority::read(&holders.ca)?;
         for dir in &holders.dirs {
             authority.read_issued(dir)?;
         }

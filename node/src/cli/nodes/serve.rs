@@ -63,7 +63,7 @@ pub(crate) struct ServeArgs {
 
 impl ServeArgs {
     pub(crate) fn run(self, verbose: bool) -> Result<u8, Failure> {
-        let loaded = quorate_server::load_config(&self.config);
+        let loaded = quorate_server::read_config(&self.config);
         let mut config = loaded.map_err(|error| Failure::usage(error.to_string()))?;
         if let Some(data_dir) = self.data_dir {
             config.data_dir = data_dir;

@@ -29,7 +29,7 @@ pub(super) fn save(path: &Path, rows: &MetaRows, buckets: &[BucketId]) -> Option
 }
 
 /// Reads what [`save`] has written. Returns `None` unless the file has this hash.
-pub(super) fn load(path: &Path, hash: u64) -> Option<(MetaRows, Vec<BucketId>)> {
+pub(super) fn read(path: &Path, hash: u64) -> Option<(MetaRows, Vec<BucketId>)> {
     let bytes = fs::read(path).ok().filter(|bytes| xxh3_64(bytes) == hash)?;
     rmp_serde::from_slice(&bytes).ok()
 }

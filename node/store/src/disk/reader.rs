@@ -133,7 +133,7 @@ impl DiskReader {
     fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         let commits = self.buckets().commits();
         let page = self.read_range(table, bounds, |view, entries| {
-            engine::load_page(bounds, entries, |entry| load(view, table, entry))
+            engine::read_page(bounds, entries, |entry| read_full_entry(view, table, entry))
         })?;
         let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
         if let Some(bucket) = bounds.only_bucket.filter(|_| is_whole && page.items.is_empty()) {
@@ -148,8 +148,8 @@ impl DiskReader {
         loop {
             let merge = self.merge_buckets(bounds)?;
             let mut page = self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
-                engine::load_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
-                    load(view, table, entry)
+                engine::read_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
+                    read_full_entry(view, table, entry)
                 })
             })?;
             page.more |= merge.more;
@@ -349,7 +349,7 @@ impl DiskReader {
 }
 
 /// Returns the store key and the whole value of a scanned entry. `None` if it has been deleted since.
-fn load(
+fn read_full_entry(
     view: &dyn EngineView,
     table: Table,
     (mut key, head): Entry,

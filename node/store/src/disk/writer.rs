@@ -84,7 +84,7 @@ impl Writer {
     ) -> Self {
         let saved = marker
             .meta_hash
-            .and_then(|hash| meta_copy::load(&directory.meta_copy_path(), hash));
+            .and_then(|hash| meta_copy::read(&directory.meta_copy_path(), hash));
         let (meta, saved_buckets) = saved.unzip();
         Self {
             reader,
@@ -208,7 +208,7 @@ impl Writer {
     }
 
     /// Loads the `Meta` table, except quarantined records, and the list of buckets.
-    pub(crate) fn load_meta(&mut self) -> Result<(), Unreadable> {
+    pub(crate) fn read_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
         for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
             let mut bounds = ScanBounds {

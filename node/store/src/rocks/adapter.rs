@@ -56,7 +56,7 @@ impl RocksAdapter {
         Self {
             database: RwLock::default(),
             last_commit: sequence.into(),
-            garbage: GarbageEstimate::load(&engine_dir).into(),
+            garbage: GarbageEstimate::read(&engine_dir).into(),
             wal: WalWatch::new(engine_dir.clone(), "log").into(),
             dir: directory.path().to_owned(),
             engine_dir,

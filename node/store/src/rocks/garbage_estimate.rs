@@ -68,7 +68,7 @@ pub(super) fn save(engine: &Path, spans: &[GarbageSpan]) -> bool {
 
 impl GarbageEstimate {
     /// Returns the estimate that was saved in the folder `engine`, or an empty one.
-    pub(super) fn load(engine: &Path) -> Self {
+    pub(super) fn read(engine: &Path) -> Self {
         let mut garbage = Self {
             by_prefix: BTreeMap::new(),
             changes: 0,

@@ -25,7 +25,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
     let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
     let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
     let mut sources: Vec<Box<dyn SalvageSource>> = Vec::new();
-    let mut loaded = Loaded::default();
+    let mut buffered = BufferedEntries::default();
     // Keyspace 0 holds fjall's own settings.
     for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
         let recover = || {
@@ -59,7 +59,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
         );
         // The data blocks come first, and can be read in order without the index or the footer.
         let scanner = Scanner::new(&path, usize::MAX, CompressionType::Lz4, 0);
-        loaded.extend(
+        buffered.extend(
             scanner
                 .into_iter()
                 .flatten()
@@ -69,7 +69,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
         );
     }
     for path in files_with_extensions(engine, &["jnl"])? {
-        match fs::read(&path).map(|journal| read_journal(&journal, &mut loaded)) {
+        match fs::read(&path).map(|journal| read_journal(&journal, &mut buffered)) {
             Ok(0) => {}
             Ok(count) => errors.add(
                 &path,
@@ -78,7 +78,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
             Err(error) => errors.add(&path, error.to_string()),
         }
     }
-    sources.push(Box::new(loaded));
+    sources.push(Box::new(buffered));
     Ok(sources)
 }
 
@@ -118,9 +118,9 @@ impl SalvageSource for TableFile {
 
 /// The newest entries of the files that cannot be searched: journals and corrupt SSTables.
 #[derive(Default)]
-struct Loaded(BTreeMap<Bytes, SalvagedEntry>);
+struct BufferedEntries(BTreeMap<Bytes, SalvagedEntry>);
 
-impl Loaded {
+impl BufferedEntries {
     fn extend(&mut self, entries: impl IntoIterator<Item = SalvagedEntry>) {
         for entry in entries {
             if self
@@ -134,7 +134,7 @@ impl Loaded {
     }
 }
 
-impl SalvageSource for Loaded {
+impl SalvageSource for BufferedEntries {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
         Box::new(
             self.0
@@ -150,7 +150,7 @@ impl SalvageSource for Loaded {
 }
 
 /// Loads the intact batches of a journal, and returns the number of the others.
-fn read_journal(mut journal: &[u8], loaded: &mut Loaded) -> usize {
+fn read_journal(mut journal: &[u8], buffered: &mut BufferedEntries) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut skipped = 0;
     // fjall allocates journals ahead, so they end with zeros.
@@ -159,7 +159,7 @@ fn read_journal(mut journal: &[u8], loaded: &mut Loaded) -> usize {
         .all(|chunk| ZEROS.starts_with(chunk))
     {
         if let Some((entries, rest)) = read_batch(journal) {
-            loaded.extend(entries);
+            buffered.extend(entries);
             journal = rest;
         } else {
             skipped += 1;

@@ -18,7 +18,7 @@ fn swap_args(file: &str) -> [&str; 8] {
     ]
 }
 
-fn loads(dev: &DevCluster) -> Value {
+fn bulk_loads(dev: &DevCluster) -> Value {
     dev.ok(&words("bucket show default")).json["loads"].clone()
 }
 
@@ -69,12 +69,12 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
     assert_eq!(error.code().as_str(), "resync");
 
     assert_eq!(
-        key_count(&dev, loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
+        key_count(&dev, bulk_loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
         3
     );
     dev.fails(2, "invalid_argument", &words("bucket free default"));
     dev.ok(&words("bucket free default --yes"));
-    assert_eq!(loads(&dev), Value::Null);
+    assert_eq!(bulk_loads(&dev), Value::Null);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     )
     .unwrap();
     assert!(!dev.output(&swap_args("cut")).status.success());
-    assert_eq!((loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
+    assert_eq!((bulk_loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
     dev.ok(&words("bucket create locks --mode strong"));
     dev.fails(
         2,
@@ -113,7 +113,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
         .spawn()
         .unwrap();
     let _open_stdin = piped.stdin.take();
-    wait_until("the load is open", || loads(&dev)["open"].is_object());
+    wait_until("the load is open", || bulk_loads(&dev)["open"].is_object());
     let rejection = wait_until("writes are refused", || {
         let put = dev
             .text_command(&words("delete default absent --timeout 1s"))
@@ -126,7 +126,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
     assert!(!rejection.contains("cluster status"), "{rejection}");
     signal(piped.id(), "TERM");
     assert_eq!(piped.wait().unwrap().code(), Some(143));
-    wait_until("the load is cancelled", || loads(&dev).is_null());
+    wait_until("the load is cancelled", || bulk_loads(&dev).is_null());
 
     // With r = 1, the load waits for the node that is down.
     dev.ok(&words("bucket set default --r 1"));
@@ -141,7 +141,7 @@ fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("the load is open", || loads(&dev)["open"].is_object());
+    wait_until("the load is open", || bulk_loads(&dev)["open"].is_object());
     import.kill().unwrap();
     import.wait().unwrap();
     dev.fails(5, "unavailable", &words("put default new 1"));

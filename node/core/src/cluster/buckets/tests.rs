@@ -238,22 +238,22 @@ fn two_clusters_share_no_bucket_id() {
 
 #[test]
 fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
-    use quorate_wire::bulk_load::{LoadChange, generation_name};
+    use quorate_wire::bulk_load::{BulkLoadChange, generation_name};
 
     let mut catalogue = Catalogue::initial(5);
     let change = |catalogue: &mut Catalogue, change| {
         catalogue
-            .change_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
+            .change_bulk_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
             .unwrap()
     };
     let begun = change(
         &mut catalogue,
-        LoadChange::Begin {
+        BulkLoadChange::Begin {
             source: String::new(),
             lease_ms: 1,
         },
     );
-    let load = begun.open_load().unwrap();
+    let bulk_load = begun.open_load().unwrap();
     let index = IndexInfo {
         name: "i".to_owned(),
         ..IndexInfo::default()
@@ -269,18 +269,18 @@ fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
         catalogue.drop_index(DEFAULT_BUCKET, "i").unwrap();
     }
     assert_eq!(ids.len(), 4);
-    assert!(catalogue.drop_bucket(&load.contents).is_err());
+    assert!(catalogue.drop_bucket(&bulk_load.contents).is_err());
     // The right to read goes by the name.
     catalogue
         .create(A, "mine", &BucketOptions::default(), &ring_for(5))
         .unwrap();
     assert!(catalogue.find(&generation_name("mine", DEFAULT_ID)).is_err());
 
-    change(&mut catalogue, LoadChange::Swap(load.ticket));
+    change(&mut catalogue, BulkLoadChange::Swap(bulk_load.ticket));
     assert!(!catalogue.is_dropped(BucketId(DEFAULT_ID)));
     change(
         &mut catalogue,
-        LoadChange::Free(generation_name(DEFAULT_BUCKET, DEFAULT_ID)),
+        BulkLoadChange::Free(generation_name(DEFAULT_BUCKET, DEFAULT_ID)),
     );
     assert!(catalogue.is_dropped(BucketId(DEFAULT_ID)));
 }

@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
     AccessChange, BucketChange, BucketInfo, BucketRequest, Cause, ErrorBody, ErrorCode, Response,
-    WithTimeout, bulk_load::LoadChange,
+    WithTimeout, bulk_load::BulkLoadChange,
 };
 
 use super::{
@@ -142,9 +142,9 @@ fn plan_bucket_change(
         BucketChange::Drop => next.drop_bucket(name)?,
         BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
         BucketChange::DropIndex(index) => next.drop_index(name, index)?,
-        BucketChange::Load(change) => next.change_loads(me, name, change, next_epoch(cx))?,
+        BucketChange::BulkLoad(change) => next.change_bulk_loads(me, name, change, next_epoch(cx))?,
     };
-    if matches!(change, BucketChange::Load(LoadChange::Begin { .. })) {
+    if matches!(change, BucketChange::BulkLoad(BulkLoadChange::Begin { .. })) {
         next.inherit_write_stop(name, &cx.cluster.catalogue);
     }
     majority?;
@@ -179,7 +179,7 @@ fn plan_confirmed_stop(
     let name = &bucket.name;
     let mut info = next.confirm_writes_stopped(name, epoch)?;
     // A client whose load was taken over meanwhile must not get the new owner's ticket.
-    let ticket = |info: &BucketInfo| info.open_load().map(|load| load.ticket);
+    let ticket = |info: &BucketInfo| info.open_load().map(|bulk_load| bulk_load.ticket);
     if ticket(&info) != ticket(bucket) {
         info.clone_from(bucket);
     }

@@ -18,7 +18,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
 use quorate_wire::{
     AccessChange, AccessReply, BucketChange, BucketInfo, BucketOptions, ErrorBody, ErrorCode,
-    MaintenanceReply, Response, bulk_load::LoadChange,
+    MaintenanceReply, Response, bulk_load::BulkLoadChange,
 };
 
 use super::version_floors::catalogue_for_epoch;
@@ -72,19 +72,19 @@ impl ConfigChange {
                 cx.cluster.config.is_changing_placements() && catalogue.find_served(name).is_err()
             }
             BucketChange::Set(options) => affects_replication(cx, name, options),
-            BucketChange::Load(LoadChange::Begin { .. }) => {
-                catalogue.open_loads().all(|(of, _)| of != name)
+            BucketChange::BulkLoad(BulkLoadChange::Begin { .. }) => {
+                catalogue.open_bulk_loads().all(|(of, _)| of != name)
             }
             BucketChange::Drop
-            | BucketChange::Load(
-                LoadChange::Renew(_)
-                | LoadChange::Swap(_)
-                | LoadChange::Cancel(_)
-                | LoadChange::Free(_),
+            | BucketChange::BulkLoad(
+                BulkLoadChange::Renew(_)
+                | BulkLoadChange::Swap(_)
+                | BulkLoadChange::Cancel(_)
+                | BulkLoadChange::Free(_),
             ) => false,
             BucketChange::CreateIndex(_)
             | BucketChange::DropIndex(_)
-            | BucketChange::Load(LoadChange::Rollback(_)) => true,
+            | BucketChange::BulkLoad(BulkLoadChange::Rollback(_)) => true,
         }
     }
 }
@@ -296,14 +296,14 @@ impl ConfigChangeOp {
         };
         let needs_stable = self.change.needs_stable_ring(cx);
         // For the owner of a load, `conflict` means that it has lost the load.
-        let is_load = matches!(
+        let is_bulk_load = matches!(
             self.change,
             ConfigChange::Bucket {
-                change: BucketChange::Load(_),
+                change: BucketChange::BulkLoad(_),
                 ..
             }
         );
-        let busy = if is_load {
+        let busy = if is_bulk_load {
             ErrorCode::Unavailable
         } else {
             ErrorCode::Conflict

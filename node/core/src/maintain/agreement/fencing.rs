@@ -231,7 +231,7 @@ impl Fencing {
     }
 
     /// Returns the number of messages that wait for a newer configuration, and the limit on that number.
-    pub(crate) fn postponed_load(&self) -> (usize, usize) {
+    pub(crate) fn postponed_usage(&self) -> (usize, usize) {
         (self.postponed.len(), POSTPONED_MAX)
     }
 }

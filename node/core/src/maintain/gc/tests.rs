@@ -414,7 +414,7 @@ fn a_member_prepares_only_so_many_answers_at_a_time() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     send_request(&mut fixture, 2, request);
-    let (_, most) = fixture.node.components.gc.voter.load();
+    let (_, most) = fixture.node.components.gc.voter.usage();
     let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
     for key in &keys {
         fixture.delete(key, None);
@@ -430,7 +430,7 @@ fn a_member_prepares_only_so_many_answers_at_a_time() {
         }
         send_request(&mut fixture, 2, commit_request);
     }
-    assert_eq!(fixture.node.components.gc.voter.load(), (most, most));
+    assert_eq!(fixture.node.components.gc.voter.usage(), (most, most));
 }
 
 #[test]

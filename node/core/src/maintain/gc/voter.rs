@@ -70,7 +70,7 @@ pub(crate) struct GcVoter {
 
 impl GcVoter {
     /// Returns the number of GC requests that this node is answering, and the limit on that number.
-    pub(crate) fn load(&self) -> (usize, usize) {
+    pub(crate) fn usage(&self) -> (usize, usize) {
         (self.tasks.len(), TASKS_MAX)
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct HintLookups {
 
 impl HintLookups {
     /// Returns the number of requests for hints in progress, and the limit on that number.
-    pub(crate) fn load(&self) -> (usize, usize) {
+    pub(crate) fn usage(&self) -> (usize, usize) {
         (self.pending.len(), LOOKUPS_MAX)
     }
 }

@@ -78,7 +78,7 @@ impl Registration {
 
 impl DirectoryState {
     /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
-    pub(crate) fn load_incarnations(&mut self, incarnation_table: &[u8]) {
+    pub(crate) fn restore_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_wire::{
     BucketChange, GetRequest, Limit, MaintenanceRequest, Request, Response, RingRequest,
-    WriteRequest, bulk_load::LoadChange,
+    WriteRequest, bulk_load::BulkLoadChange,
 };
 
 use crate::{
@@ -303,15 +303,15 @@ fn nobody_reads_contents_that_are_being_deleted() {
     let mut catalogue = Catalogue::initial(3);
     let mut change = |change| {
         catalogue
-            .change_loads(node(1), "default", &change, epoch)
+            .change_bulk_loads(node(1), "default", &change, epoch)
             .unwrap()
     };
-    let begun = change(LoadChange::Begin {
+    let begun = change(BulkLoadChange::Begin {
         source: String::new(),
         lease_ms: 1,
     });
-    let swapped = change(LoadChange::Swap(begun.open_load().unwrap().ticket));
-    change(LoadChange::Free(swapped.kept()[0].contents.clone()));
+    let swapped = change(BulkLoadChange::Swap(begun.open_load().unwrap().ticket));
+    change(BulkLoadChange::Free(swapped.kept()[0].contents.clone()));
     fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     assert_eq!(fixture.error_code(get), "unavailable");
 

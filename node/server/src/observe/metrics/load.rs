@@ -31,7 +31,7 @@ const HISTOGRAM_BINS: u8 = 104;
 
 /// This node's counts in the current second, and the history of all nodes.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct LoadHistory {
     reads: AtomicU32,
     writes: AtomicU32,
     other_requests: AtomicU32,
@@ -73,7 +73,7 @@ pub(crate) struct LoadPerSecond {
     pub(crate) write_times: LatencyHistogram,
 }
 
-impl Load {
+impl LoadHistory {
     pub(crate) fn new() -> Self {
         Self {
             reads: AtomicU32::new(0),
@@ -253,8 +253,8 @@ mod tests {
 
     #[test]
     fn the_reports_of_two_nodes_add_up() {
-        let fast = Load::new();
-        let slow = Load::new();
+        let fast = LoadHistory::new();
+        let slow = LoadHistory::new();
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for _ in 0..97 {
             fast.count_request(Op::Get, &get_response(), Duration::from_micros(300));
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_new_watcher_gets_the_earlier_reports_and_counts_each_once() {
-        let (busy, watcher) = (Load::new(), Load::new());
+        let (busy, watcher) = (LoadHistory::new(), LoadHistory::new());
         let (from, to) = (NodeId::new(1), NodeId::new(2));
         let [first, _] = [100, 101].map(|second| {
             busy.count_request(Op::Get, &get_response(), Duration::ZERO);
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn the_history_is_bounded_whatever_the_clocks_say() {
-        let load = Load::new();
+        let load = LoadHistory::new();
         for second in (0..2_000).chain([u64::MAX]) {
             load.record_report(1_000, NodeId::new(1), &load.take_report(second));
         }

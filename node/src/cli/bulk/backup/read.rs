@@ -57,7 +57,7 @@ pub(super) struct ChainArgs {
 
 impl ChainArgs {
     pub(super) fn folder(&self, target: &Path) -> Result<Folder, Failure> {
-        let keys = BackupKeys::load(&RecipientArgs::default(), &self.identity)?;
+        let keys = BackupKeys::from_args(&RecipientArgs::default(), &self.identity)?;
         Folder::open(target, &Arc::new(keys))
     }
 

@@ -73,21 +73,21 @@ impl SwapRun<'_> {
         let mut signals = Signals::catch()?;
         let mut signalled = pin!(signals.next());
         let mut begun = pin!(self.retry(|| admin.begin_load(bucket, &source, lease)));
-        let load = tokio::select! {
+        let bulk_load = tokio::select! {
             biased;
-            load = &mut begun => load?,
+            bulk_load = &mut begun => bulk_load?,
             signal = &mut signalled => {
                 // The load may be open already, and only the answer has the ticket that cancels it.
-                let load = timeout(BEGIN_GRACE, begun).await.ok().and_then(Result::ok);
-                return Ok(self.interrupt(load.as_ref(), signal).await);
+                let bulk_load = timeout(BEGIN_GRACE, begun).await.ok().and_then(Result::ok);
+                return Ok(self.interrupt(bulk_load.as_ref(), signal).await);
             }
         };
         // The signal comes first: it may also have ended the pipe's writer, which looks like the input's end.
         let result = tokio::select! {
             biased;
-            signal = signalled => return Ok(self.interrupt(Some(&load), signal).await),
-            result = self.load_and_swap(&load) => result,
-            failure = self.renew_lease(&load) => Err(failure),
+            signal = signalled => return Ok(self.interrupt(Some(&bulk_load), signal).await),
+            result = self.import_and_swap(&bulk_load) => result,
+            failure = self.renew_lease(&bulk_load) => Err(failure),
         };
         match result {
             Ok((mut report, swapped)) => {
@@ -95,12 +95,12 @@ impl SwapRun<'_> {
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
                     Some(info) => report_old_generations(&mut report, &info),
-                    None => report.text.push(self.cancel(&load).await.0),
+                    None => report.text.push(self.cancel(&bulk_load).await.0),
                 }
                 report.print(out)
             }
             Err(mut failure) => {
-                let (outcome, cause) = self.cancel(&load).await;
+                let (outcome, cause) = self.cancel(&bulk_load).await;
                 failure.cause = cause.or(failure.cause);
                 failure.message = format!("{failure}; {outcome}");
                 Err(failure)
@@ -109,9 +109,9 @@ impl SwapRun<'_> {
     }
 
     /// Ends the command after a signal, and cancels its load. Returns the exit code.
-    async fn interrupt(&self, load: Option<&BulkLoad>, signal: i32) -> u8 {
-        let outcome = match load {
-            Some(load) => self.cancel(load).await.0,
+    async fn interrupt(&self, bulk_load: Option<&BulkLoad>, signal: i32) -> u8 {
+        let outcome = match bulk_load {
+            Some(bulk_load) => self.cancel(bulk_load).await.0,
             None => {
                 "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
                  progress"
@@ -123,15 +123,15 @@ impl SwapRun<'_> {
     }
 
     /// Returns the report of the import, and the bucket if it was swapped.
-    async fn load_and_swap(
+    async fn import_and_swap(
         &self,
-        load: &BulkLoad,
+        bulk_load: &BulkLoad,
     ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
         let admin = self.client.admin();
-        let hidden = self.retry(|| admin.bucket(&load.contents)).await?;
+        let hidden = self.retry(|| admin.bucket(&bulk_load.contents)).await?;
         let report = self
             .args
-            .import_into(hidden, &raw::loading(self.client, load), self.retry_for)
+            .import_into(hidden, &raw::with_bulk_load_guard(self.client, bulk_load), self.retry_for)
             .await?;
         if report.exit_code != 0 {
             return Ok((report, None));
@@ -142,22 +142,22 @@ impl SwapRun<'_> {
                  bucket; check the job that produced it",
             ));
         }
-        let swapped = self.retry(|| admin.swap(&self.args.bucket, load)).await?;
+        let swapped = self.retry(|| admin.swap(&self.args.bucket, bulk_load)).await?;
         Ok((report, Some(swapped)))
     }
 
     /// Renews the lease, until the load is another command's.
-    async fn renew_lease(&self, load: &BulkLoad) -> Failure {
+    async fn renew_lease(&self, bulk_load: &BulkLoad) -> Failure {
         let admin = self.client.admin();
         loop {
             sleep(RENEW_EVERY).await;
             // A renewal also fails just after this command's own swap.
-            if let Err(error) = admin.renew_load(&self.args.bucket, load).await
+            if let Err(error) = admin.renew_load(&self.args.bucket, bulk_load).await
                 && error.code() == ErrorCode::Conflict
                 && let Ok(info) = admin.bucket(&self.args.bucket).await
                 && info
                     .open_load()
-                    .is_some_and(|open| open.ticket != load.ticket)
+                    .is_some_and(|open| open.ticket != bulk_load.ticket)
             {
                 return error.into();
             }
@@ -189,12 +189,12 @@ impl SwapRun<'_> {
 
     /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards, with a cause
     /// if the load is still open.
-    async fn cancel(&self, load: &BulkLoad) -> (String, Option<Cause>) {
+    async fn cancel(&self, bulk_load: &BulkLoad) -> (String, Option<Cause>) {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
         // The next request shows whether this one has worked.
-        let _ = admin.cancel_load(bucket, load).await;
+        let _ = admin.cancel_load(bucket, bulk_load).await;
         let Ok(info) = admin.bucket(bucket).await else {
             let text = format!(
                 "run `{program} bucket show {bucket}` to check whether the bulk load is still in \
@@ -204,14 +204,14 @@ impl SwapRun<'_> {
         };
         if info
             .id
-            .is_some_and(|id| generation_name(bucket, id) == load.contents)
+            .is_some_and(|id| generation_name(bucket, id) == bulk_load.contents)
         {
             let text =
                 format!("the swap completed anyway: {bucket} now has the contents of the file");
             (text, None)
         } else if info
             .open_load()
-            .is_some_and(|open| open.ticket == load.ticket)
+            .is_some_and(|open| open.ticket == bulk_load.ticket)
         {
             let text = format!(
                 "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \

@@ -79,7 +79,7 @@ pub(crate) struct Sections {
     cursor: Option<RecordKey>,
     task: SectionTask,
     /// Where the next page of stored rows begins; `None` once all are loaded.
-    load: Option<Bytes>,
+    restore_from: Option<Bytes>,
     trusts_stored_hashes: bool,
     /// How many writes were staged, and how many of them have ended.
     writes_staged: u64,
@@ -111,7 +111,7 @@ impl Sections {
             unsaved: BTreeSet::new(),
             cursor: None,
             task: SectionTask::Idle,
-            load: Some(merkle_format::SECTIONS_START.into()),
+            restore_from: Some(merkle_format::SECTIONS_START.into()),
             trusts_stored_hashes: true,
             writes_staged: 0,
             writes_ended: 0,
@@ -197,14 +197,14 @@ impl Sections {
             return None;
         }
         // Until the rows are loaded, the key's section is unknown. A boundary at the key voids its sum.
-        let is_loading = self.load.is_some();
-        let splits = is_loading || (!is_removal && self.is_boundary(key));
+        let is_restoring = self.restore_from.is_some();
+        let splits = is_restoring || (!is_removal && self.is_boundary(key));
         if splits && self.bytes < BYTES_MAX && !self.by_end.contains_key(key) {
             if let Some(split) = self.boundary_after(key) {
                 self.invalidate_hash(split);
             }
             self.invalidate_hash(key.deep_copy());
-        } else if is_loading && !self.by_end.contains_key(key) {
+        } else if is_restoring && !self.by_end.contains_key(key) {
             self.invalidate_range(key.token..=key.token);
             return Some(merkle_format::put_section(key, None));
         }
@@ -241,7 +241,7 @@ impl Sections {
     fn advance(&mut self, trigger: Trigger<'_>) -> Option<MaintenanceStep> {
         match (trigger, std::mem::take(&mut self.task)) {
             (Trigger::Due, _) => {
-                return Some(match self.load.clone() {
+                return Some(match self.restore_from.clone() {
                     Some(from) => MaintenanceStep::Scan(
                         Table::Trees,
                         ScanBounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
@@ -249,8 +249,8 @@ impl Sections {
                     None => self.continue_round(),
                 });
             }
-            (Trigger::Scanned { page, more }, _) if self.load.is_some() => {
-                self.load_rows(page, more);
+            (Trigger::Scanned { page, more }, _) if self.restore_from.is_some() => {
+                self.restore_rows(page, more);
                 return Some(MaintenanceStep::Wait(Duration::ZERO));
             }
             (Trigger::Scanned { page, more }, SectionTask::Hashing(end, section_hash)) => {
@@ -270,7 +270,7 @@ impl Sections {
         None
     }
 
-    fn load_rows(&mut self, page: ScanResult<'_>, more: bool) {
+    fn restore_rows(&mut self, page: ScanResult<'_>, more: bool) {
         for (key, value) in page.iter().flatten() {
             let row = merkle_format::parse_section(key, value);
             let Some((end, known)) = row.filter(|(end, _)| !self.by_end.contains_key(end)) else {
@@ -284,7 +284,7 @@ impl Sections {
             }
         }
         let last = page.iter().flatten().next_back().filter(|_| more);
-        self.load = last.map(|(key, _)| successor(key));
+        self.restore_from = last.map(|(key, _)| successor(key));
     }
 
     /// Saves the sums of the next quiet sections, or begins to read one that has none.

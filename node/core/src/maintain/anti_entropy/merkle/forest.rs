@@ -282,7 +282,7 @@ impl MerkleForest {
 
     /// True while the store reads a page of records, and until the stored sums are loaded.
     pub(crate) fn is_scanning(&self) -> bool {
-        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_loading()
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_restoring()
     }
 
     /// True if leaves wait to be scanned.
@@ -296,7 +296,7 @@ impl MerkleForest {
 
     /// Marks a leaf to be scanned again.
     pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
-        if self.is_loading() {
+        if self.is_restoring() {
             self.unhashed_leaves.insert(leaf);
         } else if leaf < self.built_until {
             self.suspect_leaves.insert(leaf);

@@ -27,7 +27,7 @@ pub(crate) struct BackupKeys {
 
 impl BackupKeys {
     /// Reads and checks all keys. No error repeats a key, because it may be a private one.
-    pub(crate) fn load(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
+    pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         let mut keys = Self::default();
         for key in &to.recipient {
             keys.add_recipient(key)

@@ -153,7 +153,7 @@ impl SectionsModel {
     /// Like `check_hashes`, for the sums that a restart would load.
     fn check_stored(&self) -> usize {
         let mut next = Self::start(self.records.clone(), self.rows.clone());
-        while next.sections.load.is_some() {
+        while next.sections.restore_from.is_some() {
             next.run_background_step();
         }
         next.check_hashes()

@@ -15,7 +15,7 @@ pub(super) const BATCH_LEAVES: usize = 4_096;
 #[derive(Debug)]
 pub(super) struct PersistedHashes {
     /// The store key of the next page of leaf hashes to load. `None` once all hashes are loaded.
-    pub(super) load: Option<Bytes>,
+    pub(super) restore_from: Option<Bytes>,
     /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
     /// declares the hashes valid. `None` without a seal.
     pub(super) sealed_buckets: Option<BTreeMap<BucketId, Placement>>,
@@ -48,7 +48,7 @@ pub(super) struct PendingSave {
 impl Default for PersistedHashes {
     fn default() -> Self {
         Self {
-            load: Some(Bytes::from_static(&[0])),
+            restore_from: Some(Bytes::from_static(&[0])),
             sealed_buckets: None,
             unsealed_buckets: BTreeSet::new(),
             is_seal_renewed: false,

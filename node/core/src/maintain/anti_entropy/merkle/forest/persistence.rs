@@ -76,7 +76,7 @@ impl DerivedTable for MerkleForest {
         let is_certain = changes.iter().all(Option::is_some);
         if !is_certain {
             self.persisted.outdated.insert(leaf);
-            if self.is_loading() {
+            if self.is_restoring() {
                 self.unhashed_leaves.insert(leaf);
             }
         }
@@ -104,7 +104,7 @@ impl DerivedTable for MerkleForest {
     fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss) {
         let cluster = cx.cluster;
         match loss {
-            RecordLoss::Gap(gap) if self.is_loading() => self.persisted.lost_ranges.push((gap.first, gap.last)),
+            RecordLoss::Gap(gap) if self.is_restoring() => self.persisted.lost_ranges.push((gap.first, gap.last)),
             RecordLoss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
             RecordLoss::Quarantine => {
                 *self = Self::new(
@@ -129,7 +129,7 @@ impl DerivedTable for MerkleForest {
     /// Loads the stored sums, and from then on saves the outdated ones.
     fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
         match trigger {
-            Trigger::Due => match self.persisted.load.clone() {
+            Trigger::Due => match self.persisted.restore_from.clone() {
                 Some(from) => MaintenanceStep::Scan(
                     Table::Trees,
                     ScanBounds::new(
@@ -142,7 +142,7 @@ impl DerivedTable for MerkleForest {
                 None => MaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
             },
             Trigger::Scanned { page, more } => {
-                self.load_hash_page(page, more, &cx.cluster.catalogue);
+                self.restore_hash_page(page, more, &cx.cluster.catalogue);
                 // A bucket may have been dropped since the page with the seal.
                 self.on_catalogue_changed(&cx.cluster.catalogue);
                 // Loading gets half of the time however busy the node is: until it ends, no peer can compare.
@@ -219,12 +219,12 @@ impl MerkleForest {
     }
 
     /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
-    pub(super) const fn is_loading(&self) -> bool {
-        self.persisted.load.is_some()
+    pub(super) const fn is_restoring(&self) -> bool {
+        self.persisted.restore_from.is_some()
     }
 
     /// Loads a page of stored leaf hashes into the tries.
-    pub(crate) fn load_hash_page(
+    pub(crate) fn restore_hash_page(
         &mut self,
         items: ScanResult<'_>,
         more: bool,
@@ -257,7 +257,7 @@ impl MerkleForest {
         if let Ok(Some((last, _))) = last
             && more
         {
-            self.persisted.load = Some(successor(last));
+            self.persisted.restore_from = Some(successor(last));
             return;
         }
         if last.is_err() {
@@ -271,7 +271,7 @@ impl MerkleForest {
             first: self.depth.leaves(),
             end: Depth::MAX.leaves(),
         });
-        self.persisted.load = None;
+        self.persisted.restore_from = None;
         let Some(sealed) = &self.persisted.sealed_buckets else {
             self.unhashed_leaves = LeafSet::default();
             return;

@@ -118,7 +118,7 @@ impl ForestFixture {
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
         let mut forest = MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
-        forest.load_hash_page(&Ok(Vec::new()), false, &catalogue);
+        forest.restore_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: FakeDisk::default(),
             forest,

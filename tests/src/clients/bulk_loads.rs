@@ -1,4 +1,4 @@
-//! Bulk loads of one bucket, with its readers and writers. `oracle::swaps` checks the answers.
+//! Bulk loads of one bucket, with its readers and writers. `oracle::bulk_loads` checks the answers.
 //!
 //! Each load writes a mark of its contents to all of [`KEYS`]. Loads are also resumed, replaced, cancelled,
 //! abandoned and rolled back. The bucket has any mode that can be swapped.
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_wire::{
     BucketChange, BucketOptions, GetRequest, IndexInfo, KeysRequest, Mode, Request, Response,
     TermKind, UpdateKind, WriteGuard, WriteRequest,
-    bulk_load::{BulkLoad, LoadChange},
+    bulk_load::{BulkLoad, BulkLoadChange},
 };
 
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     options::Options,
     oracle::{
         CheckResult,
-        swaps::{BUCKET, CLIENTS_KEY, KEYS, Swaps},
+        bulk_loads::{BUCKET, CLIENTS_KEY, KEYS, BulkLoadOracle},
     },
     world::{Event, World, rng::Rng},
 };
@@ -32,22 +32,22 @@ const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Count
 
 /// The owner of the loads, and the clients of their bucket.
 #[derive(Debug)]
-pub(crate) struct SwapClients {
+pub(crate) struct BulkLoadClients {
     rng: Rng,
     callers: ClientHabits,
     is_on: bool,
-    load: Option<BulkLoad>,
+    bulk_load: Option<BulkLoad>,
     mode: Mode,
     /// The ticket of the last swap that was requested.
     last_swap_ticket: Option<u64>,
     /// The acknowledged writes of loads, as contents and key.
-    loaded: BTreeSet<(String, Bytes)>,
+    acked_writes: BTreeSet<(String, Bytes)>,
     /// The owner sends no change before this time.
     next_change: u64,
-    pub(crate) oracle: Swaps,
+    pub(crate) oracle: BulkLoadOracle,
 }
 
-impl SwapClients {
+impl BulkLoadClients {
     pub(crate) fn new(options: &Options) -> Self {
         let mut rng = Rng::new(options.seed, 0x5a9b);
         Self {
@@ -55,7 +55,7 @@ impl SwapClients {
                 || options.sites.is_on() && rng.chance(250_000),
             rng,
             callers: ClientHabits::new(options, 0x5a9c),
-            load: None,
+            bulk_load: None,
             // In the other modes, a wrong cluster time can make every write look like a forgotten retry.
             mode: if options.keeps_true_time() {
                 *Rng::new(options.seed, 0x5a9d).pick(&MODES)
@@ -63,27 +63,27 @@ impl SwapClients {
                 Mode::Lww
             },
             last_swap_ticket: None,
-            loaded: BTreeSet::new(),
+            acked_writes: BTreeSet::new(),
             next_change: 0,
-            oracle: Swaps::default(),
+            oracle: BulkLoadOracle::default(),
         }
     }
 
     /// Lets the owner learn from an answer.
     pub(crate) fn on_response(&mut self, request: &Request, response: &Response) {
         if let (Request::Put(write), Response::Written(_)) = (request, response) {
-            self.loaded
+            self.acked_writes
                 .insert((write.bucket.clone(), write.key.clone()));
         } else if let Response::Bucket(info) = response {
-            self.load = info.open_load().cloned();
+            self.bulk_load = info.open_load().cloned();
         }
     }
 
     /// Returns a key that the load has yet to write, with the name of its contents.
     fn next_missing_key(&self) -> Option<(String, &'static str)> {
-        let generation = &self.load.as_ref()?.contents;
+        let generation = &self.bulk_load.as_ref()?.contents;
         let is_missing =
-            |key: &&'static str| !self.loaded.contains(&(generation.clone(), Bytes::from(*key)));
+            |key: &&'static str| !self.acked_writes.contains(&(generation.clone(), Bytes::from(*key)));
         Some((generation.clone(), KEYS.into_iter().find(is_missing)?))
     }
 
@@ -108,19 +108,19 @@ impl SwapClients {
         }
         let oldest = info.kept().last().map(|kept| kept.contents.clone());
         let is_complete = self.next_missing_key().is_none();
-        let ticket = self.load.as_ref().map(|load| load.ticket);
-        BucketChange::Load(match (self.rng.index(10), ticket, oldest) {
+        let ticket = self.bulk_load.as_ref().map(|bulk_load| bulk_load.ticket);
+        BucketChange::BulkLoad(match (self.rng.index(10), ticket, oldest) {
             (0, _, Some(oldest)) => {
                 self.oracle.freed.insert(oldest.clone());
-                LoadChange::Free(oldest)
+                BulkLoadChange::Free(oldest)
             }
-            (1, Some(ticket), _) => LoadChange::Cancel(ticket),
-            (1 | 4, None, to @ Some(_)) => LoadChange::Rollback(to),
-            (2, _, Some(_)) | (3 | 5, None, Some(_)) => LoadChange::Rollback(None),
-            (6, None, Some(_)) => LoadChange::Swap(self.last_swap_ticket.unwrap_or(0)),
-            (4.., Some(ticket), _) if is_complete => LoadChange::Swap(*self.last_swap_ticket.insert(ticket)),
-            (4.., Some(ticket), _) => LoadChange::Renew(ticket),
-            _ => LoadChange::Begin {
+            (1, Some(ticket), _) => BulkLoadChange::Cancel(ticket),
+            (1 | 4, None, to @ Some(_)) => BulkLoadChange::Rollback(to),
+            (2, _, Some(_)) | (3 | 5, None, Some(_)) => BulkLoadChange::Rollback(None),
+            (6, None, Some(_)) => BulkLoadChange::Swap(self.last_swap_ticket.unwrap_or(0)),
+            (4.., Some(ticket), _) if is_complete => BulkLoadChange::Swap(*self.last_swap_ticket.insert(ticket)),
+            (4.., Some(ticket), _) => BulkLoadChange::Renew(ticket),
+            _ => BulkLoadChange::Begin {
                 source: self.rng.index(2).to_string(),
                 lease_ms: LEASE_MS,
             },
@@ -139,13 +139,13 @@ fn get(key: &'static str) -> Request {
 
 impl World {
     /// Sends a request, and schedules the next one.
-    pub(crate) fn swap_some(&mut self) {
-        let clients = &mut self.swaps;
+    pub(crate) fn step_bulk_loads(&mut self) {
+        let clients = &mut self.bulk_loads;
         if !self.faults_on || !clients.is_on {
             return;
         }
         self.queue
-            .push(self.now + 1 + clients.rng.exponential(INTERVAL), Event::Swap);
+            .push(self.now + 1 + clients.rng.exponential(INTERVAL), Event::BulkLoadOp);
         let request = match (clients.rng.index(6), clients.next_missing_key()) {
             _ if clients.next_change <= self.now => {
                 clients.next_change = self.now + SECOND / 4 + clients.rng.exponential(SECOND / 2);
@@ -153,8 +153,8 @@ impl World {
                 clients.oracle.rollbacks.record_request(&change);
                 change.for_bucket(BUCKET).with_timeout(TIMEOUT_MS)
             }
-            (0..=2, Some((generation, key))) => self.put_for_swaps(generation, key),
-            (3, _) => self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY),
+            (0..=2, Some((generation, key))) => self.bulk_load_put(generation, key),
+            (3, _) => self.bulk_load_put(BUCKET.to_owned(), CLIENTS_KEY),
             (4, _) => Request::Keys(KeysRequest {
                 bucket: BUCKET.to_owned(),
                 limit: 10,
@@ -163,23 +163,23 @@ impl World {
             }),
             _ => get(KEYS[clients.rng.index(KEYS.len())]),
         };
-        self.send_for_swaps(request);
-        self.maybe_corrupt(Corruption::LoadedRecord);
+        self.send_bulk_request(request);
+        self.maybe_corrupt(Corruption::BulkLoadedRecord);
     }
 
     /// Checks that an open load ends by itself after the faults, and that the bucket then serves again.
-    pub(crate) fn abandon_last_load(&mut self) -> CheckResult {
-        self.swaps.oracle.reset_service_check();
+    pub(crate) fn abandon_bulk_load(&mut self) -> CheckResult {
+        self.bulk_loads.oracle.reset_service_check();
         let limit = self.now + 60 * SECOND;
         while self.violation.is_none()
-            && let Err(violation) = self.swaps.oracle.check_service(self.now)
+            && let Err(violation) = self.bulk_loads.oracle.check_service(self.now)
         {
             if limit < self.now {
                 return Err(violation);
             }
-            let put = self.put_for_swaps(BUCKET.to_owned(), CLIENTS_KEY);
+            let put = self.bulk_load_put(BUCKET.to_owned(), CLIENTS_KEY);
             for request in KEYS.map(get).into_iter().chain([put]) {
-                self.send_for_swaps(request);
+                self.send_bulk_request(request);
                 self.run_until(self.now + SECOND / 2);
             }
             self.run_until(self.now + 3 * SECOND);
@@ -187,16 +187,16 @@ impl World {
         Ok(())
     }
 
-    fn put_for_swaps(&mut self, bucket: String, key: &'static str) -> Request {
-        let load = self
-            .swaps
-            .load
+    fn bulk_load_put(&mut self, bucket: String, key: &'static str) -> Request {
+        let bulk_load = self
+            .bulk_loads
+            .bulk_load
             .as_ref()
-            .filter(|load| load.contents == bucket);
+            .filter(|bulk_load| bulk_load.contents == bucket);
         let mut write = WriteRequest {
-            guard: load.map(|load| WriteGuard::LoadTicket(load.ticket)),
-            value: Some(self.swaps.oracle.value_for(&bucket)),
-            update: if self.swaps.oracle.has_counters() {
+            guard: bulk_load.map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket)),
+            value: Some(self.bulk_loads.oracle.value_for(&bucket)),
+            update: if self.bulk_loads.oracle.has_counters() {
                 UpdateKind::Increment
             } else {
                 UpdateKind::Set
@@ -207,19 +207,19 @@ impl World {
             ..WriteRequest::default()
         };
         let id = self
-            .swaps
+            .bulk_loads
             .callers
             .begin_write(0, self.now, self.options.wall_shift_ms);
         id.apply_to(&mut write, false);
         Request::Put(write)
     }
 
-    fn send_for_swaps(&mut self, request: Request) {
-        let target = self.swaps.rng.index(self.processes.len());
+    fn send_bulk_request(&mut self, request: Request) {
+        let target = self.bulk_loads.rng.index(self.processes.len());
         let Some(node) = &self.processes[target].machine else {
             return;
         };
-        let call = Call::Swap(
+        let call = Call::BulkLoad(
             node.view().config().epoch.get(),
             self.rings.newest().epoch.get(),
         );

@@ -12,7 +12,7 @@ use quorate_sim::test_cluster::{
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, Condition, ErrorCode, GetReply,
     GetRequest, KeysReply, KeysRequest, Request, Response, WriteGuard, WriteRequest,
-    bulk_load::{BulkLoad, LoadChange},
+    bulk_load::{BulkLoad, BulkLoadChange},
 };
 
 use crate::buckets::with_long_timeouts;
@@ -35,8 +35,8 @@ fn change_bucket(cluster: &mut TestCluster, change: BucketChange) -> Result<Buck
         .map_err(|error| error.unwrap().code)
 }
 
-fn change(cluster: &mut TestCluster, change: LoadChange) -> Result<BucketInfo, ErrorCode> {
-    change_bucket(cluster, BucketChange::Load(change))
+fn apply_change(cluster: &mut TestCluster, change: BulkLoadChange) -> Result<BucketInfo, ErrorCode> {
+    change_bucket(cluster, BucketChange::BulkLoad(change))
 }
 
 fn write(cluster: &TestCluster, bucket: &str, key: &'static str, value: &'static str) -> WriteRequest {
@@ -57,11 +57,11 @@ fn fill(cluster: &mut TestCluster, bucket: &str, value: &'static str) -> Result<
     Ok(())
 }
 
-fn fill_load(cluster: &mut TestCluster, load: &BulkLoad, value: &'static str) -> Result<(), ErrorCode> {
+fn fill_bulk_load(cluster: &mut TestCluster, bulk_load: &BulkLoad, value: &'static str) -> Result<(), ErrorCode> {
     for key in KEYS {
         let put = WriteRequest {
-            guard: Some(WriteGuard::LoadTicket(load.ticket)),
-            ..write(cluster, &load.contents, key, value)
+            guard: Some(WriteGuard::BulkLoadTicket(bulk_load.ticket)),
+            ..write(cluster, &bulk_load.contents, key, value)
         };
         call(cluster, 0, Request::Put(put))?;
     }
@@ -120,18 +120,18 @@ fn with_old_generation(seed: u64, spare: usize, n: u8) -> TestCluster {
     cluster
 }
 
-fn begin(cluster: &mut TestCluster, source: &str) -> BulkLoad {
-    let begin = LoadChange::Begin {
+fn begin_bulk_load(cluster: &mut TestCluster, source: &str) -> BulkLoad {
+    let begin = BulkLoadChange::Begin {
         source: source.to_owned(),
         lease_ms: 20_000,
     };
-    change(cluster, begin).unwrap().open_load().unwrap().clone()
+    apply_change(cluster, begin).unwrap().open_load().unwrap().clone()
 }
 
 fn swap_in(cluster: &mut TestCluster, value: &'static str) -> BucketInfo {
-    let load = begin(cluster, value);
-    fill_load(cluster, &load, value).unwrap();
-    change(cluster, LoadChange::Swap(load.ticket)).unwrap()
+    let bulk_load = begin_bulk_load(cluster, value);
+    fill_bulk_load(cluster, &bulk_load, value).unwrap();
+    apply_change(cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap()
 }
 
 fn cut_last_node(cluster: &mut TestCluster, cut: bool) {
@@ -146,17 +146,17 @@ fn cut_last_node(cluster: &mut TestCluster, cut: bool) {
 fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
     let cluster = &mut with_old_generation(6_100, 0, 3);
     let context = get(cluster, 0, "b", "a").unwrap().context;
-    let load = begin(cluster, "new");
-    assert!(load.confirmed);
-    fill_load(cluster, &load, "new").unwrap();
+    let bulk_load = begin_bulk_load(cluster, "new");
+    assert!(bulk_load.confirmed);
+    fill_bulk_load(cluster, &bulk_load, "new").unwrap();
     assert_eq!(fill(cluster, "b", "meanwhile"), Err(ErrorCode::Unavailable));
     assert_all_values(cluster, "old");
     for _ in 0..2 {
-        change(cluster, LoadChange::Swap(load.ticket)).unwrap();
+        apply_change(cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap();
         assert_all_values(cluster, "new");
     }
     assert_eq!(
-        fill_load(cluster, &load, "late"),
+        fill_bulk_load(cluster, &bulk_load, "late"),
         Err(ErrorCode::UnknownBucket)
     );
     let update = WriteRequest {
@@ -169,9 +169,9 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
         Err(ErrorCode::Conflict)
     );
 
-    change(cluster, LoadChange::Rollback(None)).unwrap();
+    apply_change(cluster, BulkLoadChange::Rollback(None)).unwrap();
     assert_eq!(
-        change(cluster, LoadChange::Rollback(None)),
+        apply_change(cluster, BulkLoadChange::Rollback(None)),
         Err(ErrorCode::Conflict)
     );
     assert_all_values(cluster, "old");
@@ -182,8 +182,8 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
 fn a_listing_goes_on_in_the_contents_in_which_it_began() {
     let cluster = &mut with_old_generation(6_101, 0, 3);
     let first = list(cluster, Bytes::new(), 2);
-    let empty = begin(cluster, "empty");
-    change(cluster, LoadChange::Swap(empty.ticket)).unwrap();
+    let empty = begin_bulk_load(cluster, "empty");
+    apply_change(cluster, BulkLoadChange::Swap(empty.ticket)).unwrap();
     assert_eq!(list(cluster, first.cursor.unwrap(), 10).items.len(), 4);
     assert_eq!(list(cluster, Bytes::new(), 10).items.len(), 0);
 }
@@ -203,7 +203,7 @@ fn a_write_behind_a_partition_outlives_two_swaps() {
     assert_eq!(swap_in(&mut cluster, "third").kept().len(), 2);
     cluster.world.heal_and_check().unwrap();
     assert_eq!(get(&mut cluster, 0, &old, "late").unwrap().siblings.len(), 1);
-    change(&mut cluster, LoadChange::Free(old.clone())).unwrap();
+    apply_change(&mut cluster, BulkLoadChange::Free(old.clone())).unwrap();
     assert_eq!(
         get(&mut cluster, 0, &old, "late"),
         Err(ErrorCode::UnknownBucket)
@@ -219,8 +219,8 @@ fn a_load_reaches_every_read_quorum() {
     };
     change_bucket(cluster, BucketChange::Set(options)).unwrap();
     cut_last_node(cluster, true);
-    let load = begin(cluster, "new");
-    assert!(fill_load(cluster, &load, "new").is_err());
+    let bulk_load = begin_bulk_load(cluster, "new");
+    assert!(fill_bulk_load(cluster, &bulk_load, "new").is_err());
 }
 
 fn put_guarded(cluster: &mut TestCluster, bucket: &str, guard: WriteGuard) -> Result<(), ErrorCode> {
@@ -237,8 +237,8 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
     let show = cluster.start_bucket(0, BucketRequest::Show { name: "b".into() });
     let old = WriteGuard::BucketId(cluster.await_bucket(show).unwrap().id.unwrap());
     put_guarded(cluster, "b", old).unwrap();
-    let [first, second] = ["one"; 2].map(|source| begin(cluster, source));
-    let [lost, owned] = [&first, &second].map(|load| WriteGuard::LoadTicket(load.ticket));
+    let [first, second] = ["one"; 2].map(|source| begin_bulk_load(cluster, source));
+    let [lost, owned] = [&first, &second].map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket));
     assert_eq!(
         put_guarded(cluster, &first.contents, lost),
         Err(ErrorCode::UnknownBucket)
@@ -248,7 +248,7 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
         Err(ErrorCode::InvalidArgument)
     );
     put_guarded(cluster, &second.contents, owned).unwrap();
-    change(cluster, LoadChange::Swap(second.ticket)).unwrap();
+    apply_change(cluster, BulkLoadChange::Swap(second.ticket)).unwrap();
     for guard in [old, owned] {
         assert_eq!(
             put_guarded(cluster, "b", guard),
@@ -261,7 +261,7 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
 #[test]
 fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
     let cluster = &mut with_old_generation(6_121, 0, 3);
-    let begin = BucketChange::Load(LoadChange::Begin {
+    let begin = BucketChange::BulkLoad(BulkLoadChange::Begin {
         source: "one".into(),
         lease_ms: 20_000,
     });
@@ -275,22 +275,22 @@ fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
             .ticket
     });
     assert_ne!(a, b);
-    let swapped = change(cluster, LoadChange::Swap(a.max(b))).unwrap();
+    let swapped = apply_change(cluster, BulkLoadChange::Swap(a.max(b))).unwrap();
     assert!(!swapped.kept()[0].may_have_late_writes);
 }
 
 #[test]
 fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
     let cluster = &mut with_old_generation(6_104, 0, 3);
-    let [first, again, other] = ["one", "one", "two"].map(|source| begin(cluster, source));
+    let [first, again, other] = ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
     assert_eq!(first.contents, again.contents);
     assert_ne!(first.contents, other.contents);
     assert_eq!(
-        fill_load(cluster, &first, "one"),
+        fill_bulk_load(cluster, &first, "one"),
         Err(ErrorCode::UnknownBucket)
     );
     assert_eq!(
-        change(cluster, LoadChange::Swap(again.ticket)),
+        apply_change(cluster, BulkLoadChange::Swap(again.ticket)),
         Err(ErrorCode::Conflict)
     );
     assert_all_values(cluster, "old");
@@ -300,11 +300,11 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
     let mut cluster = with_old_generation(6_105, 0, 3);
-    let load = begin(&mut cluster, "new");
-    fill_load(&mut cluster, &load, "new").unwrap();
+    let bulk_load = begin_bulk_load(&mut cluster, "new");
+    fill_bulk_load(&mut cluster, &bulk_load, "new").unwrap();
     for _ in 0..2 {
         cluster.wait(15_000);
-        change(&mut cluster, LoadChange::Renew(load.ticket)).unwrap();
+        apply_change(&mut cluster, BulkLoadChange::Renew(bulk_load.ticket)).unwrap();
     }
     cluster.wait(25_000);
     assert_all_values(&mut cluster, "old");
@@ -316,15 +316,15 @@ fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
 fn hidden_contents_move_with_the_ring() {
     let mut cluster = with_old_generation(6_106, 2, 1);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
-    let load = begin(&mut cluster, "second");
-    fill_load(&mut cluster, &load, "second").unwrap();
+    let bulk_load = begin_bulk_load(&mut cluster, "second");
+    fill_bulk_load(&mut cluster, &bulk_load, "second").unwrap();
     let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Join, 6), (NodeChange::Leave, 4)]);
     cluster.ring_request(0, commit(&digest)).unwrap();
     cluster.wait_until_settled();
     for key in KEYS {
         assert_eq!(get(&mut cluster, 0, &old, key).unwrap().siblings.len(), 1);
     }
-    change(&mut cluster, LoadChange::Swap(load.ticket)).unwrap();
+    apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap();
     assert_all_values(&mut cluster, "second");
     cluster.finish();
 }
@@ -334,21 +334,21 @@ fn hidden_contents_move_with_the_ring() {
 fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
     for end in ["abandon", "cancel", "swap"] {
         let mut cluster = with_old_generation(6_107, 1, 3);
-        let load = begin(&mut cluster, "new");
-        fill_load(&mut cluster, &load, "new").unwrap();
+        let bulk_load = begin_bulk_load(&mut cluster, "new");
+        fill_bulk_load(&mut cluster, &bulk_load, "new").unwrap();
         let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
         cluster.ring_request(0, commit(&digest)).unwrap();
         cluster.world.crash(5, None);
         cluster.wait(10_000);
-        let load = begin(&mut cluster, "new");
+        let bulk_load = begin_bulk_load(&mut cluster, "new");
         let note = cluster.config().note.clone();
         for _ in 0..2 {
             cluster.wait(15_000);
-            change(&mut cluster, LoadChange::Renew(load.ticket)).unwrap();
+            apply_change(&mut cluster, BulkLoadChange::Renew(bulk_load.ticket)).unwrap();
         }
         match end {
-            "cancel" => drop(change(&mut cluster, LoadChange::Cancel(load.ticket)).unwrap()),
-            "swap" => drop(change(&mut cluster, LoadChange::Swap(load.ticket)).unwrap()),
+            "cancel" => drop(apply_change(&mut cluster, BulkLoadChange::Cancel(bulk_load.ticket)).unwrap()),
+            "swap" => drop(apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap()),
             _ => cluster.wait(25_000),
         }
         let put = Request::Put(write(&cluster, "b", "other", "v"));
@@ -369,8 +369,8 @@ fn an_abandoned_load_gives_its_space_back_after_all_nodes_have_crashed() {
         disks.map(|disk| disk.keys(Table::Objects).len()).sum()
     };
     let mut cluster = with_old_generation(6_108, 0, 3);
-    let load = begin(&mut cluster, "new");
-    fill_load(&mut cluster, &load, "new").unwrap();
+    let bulk_load = begin_bulk_load(&mut cluster, "new");
+    fill_bulk_load(&mut cluster, &bulk_load, "new").unwrap();
     cluster.wait(1_000);
     for node in 0..5 {
         cluster.world.crash(node, None);

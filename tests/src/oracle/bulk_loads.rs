@@ -37,7 +37,7 @@ const CLOCK_ERROR_MAX_MS: u64 = 100;
 
 /// The history of the bucket.
 #[derive(Debug, Default)]
-pub(crate) struct Swaps {
+pub(crate) struct BulkLoadOracle {
     by_epoch: BTreeMap<u64, Bucket>,
     /// The contents that the operator has asked to free.
     pub(crate) freed: BTreeSet<String>,
@@ -67,11 +67,11 @@ fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
 /// True if a write to these contents would stay until an operator knows of it.
 fn keeps_writes(bucket: &Bucket, generation: &str) -> bool {
     let is_marked = |kept: &KeptContents| kept.contents == generation && kept.may_have_late_writes;
-    (served_generation(bucket) == generation && bucket.info.open_load().is_none_or(|load| !load.confirmed))
+    (served_generation(bucket) == generation && bucket.info.open_load().is_none_or(|bulk_load| !bulk_load.confirmed))
         || bucket.info.kept().iter().any(is_marked)
 }
 
-impl Swaps {
+impl BulkLoadOracle {
     /// Returns the bucket in the newest configuration.
     pub(crate) fn bucket(&self) -> Option<&BucketInfo> {
         Some(&self.by_epoch.last_key_value()?.1.info)
@@ -196,18 +196,18 @@ impl World {
     }
 
     /// Checks the answer to a request that was sent in the epoch `newest`, to a node in the epoch `known`.
-    pub(crate) fn check_swap(
+    pub(crate) fn check_bulk_load(
         &mut self,
         known: u64,
         newest: u64,
         request: &Request,
         response: &Response,
     ) -> CheckResult {
-        self.swaps.on_response(request, response);
-        let rollbacks = &self.swaps.oracle.rollbacks;
+        self.bulk_loads.on_response(request, response);
+        let rollbacks = &self.bulk_loads.oracle.rollbacks;
         rollbacks.check_response(known, request, response, self.now)?;
         let are_wrong = !self.faults_on && self.lacks_correct_clocks();
-        let oracle = &mut self.swaps.oracle;
+        let oracle = &mut self.bulk_loads.oracle;
         let is_valid = match (request, response) {
             (_, Response::Got(got)) => {
                 oracle.has_read = true;
@@ -221,7 +221,7 @@ impl World {
                 }
             }
             (_, Response::Keys(page)) if page.cursor.is_none() => {
-                let mut loaded = page.items.iter().filter(|item| item.key != CLIENTS_KEY);
+                let mut imported = page.items.iter().filter(|item| item.key != CLIENTS_KEY);
                 // A listing includes absent keys whose copies are corrupt, and gives them no digest.
                 let first = oracle.since(0).next().map(|bucket| bucket.id);
                 let since = self.rings.adopted_at(known);
@@ -230,9 +230,9 @@ impl World {
                     let mut corruptions = self.corruptions.iter();
                     item.digest.is_none() && corruptions.any(|it| it.affects_token(first, token, since))
                 };
-                loaded.clone().count() == KEYS.len()
+                imported.clone().count() == KEYS.len()
                     || oracle.may_be_empty(known)
-                        && loaded.all(|item| {
+                        && imported.all(|item| {
                             exempt_if(is_corrupt(item), GUARANTEE, "an absent key is corrupt")
                         })
             }
@@ -288,8 +288,8 @@ mod tests {
         let rejection = Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
         for node in 0..3 {
             world.processes[node].clock.set_offset(3_600_000);
-            world.check_swap(1, 1, &put, &rejection).unwrap();
-            assert_eq!(world.swaps.oracle.has_written, node == 2);
+            world.check_bulk_load(1, 1, &put, &rejection).unwrap();
+            assert_eq!(world.bulk_loads.oracle.has_written, node == 2);
         }
     }
 }

@@ -8,7 +8,7 @@
 //! deletes kept contents only if all nodes had confirmed the stop. Only an operator deletes the others.
 //!
 //! Not decided here: when all have confirmed (`agreement::config_change`), and when a load is abandoned
-//! (`agreement::leases`).
+//! (`agreement::bulk_load_leases`).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,11 +16,11 @@ use quorate_ring::{NodeId, RingEpoch};
 use quorate_wire::{
     BucketInfo, Cause, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, LoadChange, generation_name, split_generation_name,
+        BulkLoad, BulkLoads, KeptContents, BulkLoadChange, generation_name, split_generation_name,
     },
 };
 
-use super::{Bucket, Catalogue, CatalogueEntry, Hidden, invalid, truncate_name};
+use super::{Bucket, Catalogue, CatalogueEntry, BulkLoadState, invalid, truncate_name};
 use crate::{message::BucketId, model::versions::mode};
 
 /// The most contents that a bucket keeps.
@@ -28,7 +28,7 @@ const RETAINED_GENERATIONS_MAX: usize = 4;
 const SOURCE_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
 
-impl Hidden {
+impl BulkLoadState {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
@@ -48,7 +48,7 @@ fn generation_id(generation: &str) -> u64 {
 impl CatalogueEntry {
     /// Returns the hidden contents, each with its settings.
     pub(super) fn hidden_generations(&self) -> Vec<(BucketId, Arc<BucketInfo>)> {
-        let generation = self.hidden.generations.iter().map(|(id, index_ids)| {
+        let generation = self.bulk_state.generations.iter().map(|(id, index_ids)| {
             let mut info = BucketInfo {
                 name: generation_name(&self.info.name, *id),
                 loads: None,
@@ -73,44 +73,44 @@ impl CatalogueEntry {
             .indexes
             .iter()
             .map(|index| (index.name.clone(), index.id));
-        self.hidden.generations.insert(old, ids.collect());
+        self.bulk_state.generations.insert(old, ids.collect());
         set_index_ids(
             info,
-            &self.hidden.generations.remove(&self.id).unwrap_or_default(),
+            &self.bulk_state.generations.remove(&self.id).unwrap_or_default(),
         );
         // After a rollback, the id is again that of old cursors, but the log has a hole.
         info.feed_starts = info.feed_starts.saturating_add(1);
         generation_name(&info.name, old)
     }
 
-    fn swap(&mut self, loads: &mut BulkLoads, load: &BulkLoad) {
-        loads.kept.retain(|retained| retained.may_have_late_writes);
+    fn swap(&mut self, bulk_loads: &mut BulkLoads, bulk_load: &BulkLoad) {
+        bulk_loads.kept.retain(|retained| retained.may_have_late_writes);
         let retained = KeptContents {
-            contents: self.serve_generation(&load.contents),
+            contents: self.serve_generation(&bulk_load.contents),
             previous: true,
-            may_have_late_writes: !load.confirmed,
+            may_have_late_writes: !bulk_load.confirmed,
         };
-        retain_generation(loads, retained);
-        self.hidden.swapped_by = Some(load.ticket);
+        retain_generation(bulk_loads, retained);
+        self.bulk_state.swapped_by = Some(bulk_load.ticket);
     }
 
-    fn roll_back(&mut self, loads: &mut BulkLoads, to: Option<&str>) -> Result<(), ErrorBody> {
+    fn roll_back(&mut self, bulk_loads: &mut BulkLoads, to: Option<&str>) -> Result<(), ErrorBody> {
         let name = &self.info.name;
-        if loads.open.is_some() {
+        if bulk_loads.open.is_some() {
             return Err(conflict(&format!(
                 "bucket {name:?} is being loaded (to cancel the bulk load, run `quorate bucket \
                  cancel-load {name}`)"
             ))
             .with_cause(Cause::BulkLoad));
         }
-        let target = take_retained(loads, name, to)?;
+        let target = take_retained(bulk_loads, name, to)?;
         let retained = KeptContents {
             contents: self.serve_generation(&target.contents),
             previous: false,
             may_have_late_writes: true,
         };
-        retain_generation(loads, retained);
-        self.hidden.swapped_by = None;
+        retain_generation(bulk_loads, retained);
+        self.bulk_state.swapped_by = None;
         Ok(())
     }
 }
@@ -121,21 +121,21 @@ fn set_index_ids(info: &mut BucketInfo, ids: &BTreeMap<String, u64>) {
     }
 }
 
-fn retain_generation(loads: &mut BulkLoads, latest: KeptContents) {
-    for retained in &mut loads.kept {
+fn retain_generation(bulk_loads: &mut BulkLoads, latest: KeptContents) {
+    for retained in &mut bulk_loads.kept {
         retained.previous = false;
     }
-    loads.kept.insert(0, latest);
+    bulk_loads.kept.insert(0, latest);
 }
 
 /// Removes the `requested` contents from those that are kept, or else the previous ones.
 fn take_retained(
-    loads: &mut BulkLoads,
+    bulk_loads: &mut BulkLoads,
     name: &str,
     requested: Option<&str>,
 ) -> Result<KeptContents, ErrorBody> {
     let is_requested = |retained: &KeptContents| requested.map_or(retained.previous, |it| it == retained.contents);
-    let position = loads.kept.iter().position(is_requested).ok_or_else(|| {
+    let position = bulk_loads.kept.iter().position(is_requested).ok_or_else(|| {
         let which = requested.map_or(
             "from before a swap, or was already rolled back",
             |_| "with that name",
@@ -144,11 +144,11 @@ fn take_retained(
             "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
         ))
     })?;
-    Ok(loads.kept.remove(position))
+    Ok(bulk_loads.kept.remove(position))
 }
 
-fn take_load(loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
-    let own = loads.open.take_if(|load| load.ticket == ticket);
+fn take_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
+    let own = bulk_loads.open.take_if(|bulk_load| bulk_load.ticket == ticket);
     own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another load"))
 }
 
@@ -158,7 +158,7 @@ impl Catalogue {
         let (bucket, number) = split_generation_name(name)?;
         let id = BucketId(number);
         let has_generation = |entry: &CatalogueEntry| {
-            entry.id == number || entry.hidden.generations.contains_key(&number)
+            entry.id == number || entry.bulk_state.generations.contains_key(&number)
         };
         if let Some(info) = self.by_id.get(&id).cloned()
             && self.entries.get(bucket).is_some_and(has_generation)
@@ -180,11 +180,11 @@ impl Catalogue {
     /// Returns the ids of a bucket's hidden contents.
     pub(crate) fn hidden_generation_ids(&self, name: &str) -> impl Iterator<Item = BucketId> {
         let entry = self.entries.get(name).into_iter();
-        entry.flat_map(|entry| entry.hidden.generations.keys().copied().map(BucketId))
+        entry.flat_map(|entry| entry.bulk_state.generations.keys().copied().map(BucketId))
     }
 
     /// Returns the open loads, each with the name of its bucket.
-    pub(crate) fn open_loads(&self) -> impl Iterator<Item = (&String, &BulkLoad)> {
+    pub(crate) fn open_bulk_loads(&self) -> impl Iterator<Item = (&String, &BulkLoad)> {
         let entries = self.entries.iter();
         entries.filter_map(|(name, entry)| Some((name, entry.info.open_load()?)))
     }
@@ -192,11 +192,11 @@ impl Catalogue {
     /// Checks that `bucket`, which a request calls `name`, takes writes. True if they belong to a load.
     pub(crate) fn check_writable(&self, name: &str, bucket: &Bucket) -> Result<bool, ErrorBody> {
         if let Some((of, id)) = split_generation_name(name) {
-            let load = self
+            let bulk_load = self
                 .entries
                 .get(of)
                 .and_then(|entry| entry.info.open_load());
-            if load.is_some_and(|load| generation_id(&load.contents) == id) {
+            if bulk_load.is_some_and(|bulk_load| generation_id(&bulk_load.contents) == id) {
                 return Ok(true);
             }
             let message = format!("bucket version {name:?} is not being loaded");
@@ -224,14 +224,14 @@ impl Catalogue {
         let name = &bucket.info.name;
         let ticket = || {
             let (of, _) = split_generation_name(name)?;
-            let load = self.entries.get(of)?.info.open_load()?;
-            (load.contents == *name).then_some(load.ticket)
+            let bulk_load = self.entries.get(of)?.info.open_load()?;
+            (bulk_load.contents == *name).then_some(bulk_load.ticket)
         };
         let (expected, problem) = match guard {
             Some(WriteGuard::BucketId(id)) if id != bucket.id.0 => {
                 (id, "was recreated or swapped after this write was planned")
             }
-            Some(WriteGuard::LoadTicket(own)) if ticket() != Some(own) => (
+            Some(WriteGuard::BulkLoadTicket(own)) if ticket() != Some(own) => (
                 own,
                 "was taken over by another bulk load, or its load has ended",
             ),
@@ -254,50 +254,50 @@ impl Catalogue {
     /// After a load was taken over, lets its first owner still record that all nodes have stopped writes.
     pub(crate) fn inherit_write_stop(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
-            entry.hidden.writes_stopped_in = entry.hidden.writes_stopped_in.or(old.hidden.writes_stopped_in);
+            entry.bulk_state.writes_stopped_in = entry.bulk_state.writes_stopped_in.or(old.bulk_state.writes_stopped_in);
         }
     }
 
     /// Applies a change that is proposed for `epoch`, and returns the bucket's settings.
-    pub(crate) fn change_loads(
+    pub(crate) fn change_bulk_loads(
         &mut self,
         author: NodeId,
         name: &str,
-        change: &LoadChange,
+        change: &BulkLoadChange,
         epoch: RingEpoch,
     ) -> Result<BucketInfo, ErrorBody> {
         let mut entry = self.entry(name)?.clone();
-        let mut loads = entry.info.loads.clone().unwrap_or_default();
-        entry.hidden.writes_stopped_in = None;
+        let mut bulk_loads = entry.info.loads.clone().unwrap_or_default();
+        entry.bulk_state.writes_stopped_in = None;
         match change {
-            LoadChange::Begin { source, lease_ms } => {
-                entry.hidden.writes_stopped_in = loads.open.is_none().then_some(epoch);
-                loads.open = Some(self.begin_load(author, &entry, source, *lease_ms)?);
+            BulkLoadChange::Begin { source, lease_ms } => {
+                entry.bulk_state.writes_stopped_in = bulk_loads.open.is_none().then_some(epoch);
+                bulk_loads.open = Some(self.begin_bulk_load(author, &entry, source, *lease_ms)?);
             }
-            LoadChange::Renew(ticket) => {
-                let load = take_load(&mut loads, *ticket)?;
-                loads.open.insert(load).renewals += 1;
+            BulkLoadChange::Renew(ticket) => {
+                let bulk_load = take_bulk_load(&mut bulk_loads, *ticket)?;
+                bulk_loads.open.insert(bulk_load).renewals += 1;
             }
-            LoadChange::Swap(ticket) if entry.hidden.swapped_by == Some(*ticket) => {}
-            LoadChange::Swap(ticket) => {
-                let load = take_load(&mut loads, *ticket)?;
-                entry.swap(&mut loads, &load);
+            BulkLoadChange::Swap(ticket) if entry.bulk_state.swapped_by == Some(*ticket) => {}
+            BulkLoadChange::Swap(ticket) => {
+                let bulk_load = take_bulk_load(&mut bulk_loads, *ticket)?;
+                entry.swap(&mut bulk_loads, &bulk_load);
             }
-            LoadChange::Cancel(ticket) => drop(take_load(&mut loads, *ticket)?),
-            LoadChange::Rollback(to) => {
-                entry.roll_back(&mut loads, to.as_deref())?;
-                entry.hidden.writes_stopped_in = Some(epoch);
+            BulkLoadChange::Cancel(ticket) => drop(take_bulk_load(&mut bulk_loads, *ticket)?),
+            BulkLoadChange::Rollback(to) => {
+                entry.roll_back(&mut bulk_loads, to.as_deref())?;
+                entry.bulk_state.writes_stopped_in = Some(epoch);
             }
-            LoadChange::Free(generation) => drop(take_retained(&mut loads, name, Some(generation))?),
+            BulkLoadChange::Free(generation) => drop(take_retained(&mut bulk_loads, name, Some(generation))?),
         }
         let mut info = BucketInfo::clone(&entry.info);
-        info.loads = (*loads != BulkLoads::default()).then_some(loads);
+        info.loads = (*bulk_loads != BulkLoads::default()).then_some(bulk_loads);
         self.entries.insert(name.to_owned(), entry);
         self.sync_hidden_generations(author, &info);
         Ok(self.replace_bucket(info))
     }
 
-    fn begin_load(
+    fn begin_bulk_load(
         &mut self,
         author: NodeId,
         entry: &CatalogueEntry,
@@ -336,7 +336,7 @@ impl Catalogue {
         }
         let ticket = self.new_id(author);
         let generation = match earlier {
-            Some(load) if load.source == source => load.contents.clone(),
+            Some(bulk_load) if bulk_load.source == source => bulk_load.contents.clone(),
             Some(_) | None => generation_name(name, ticket | (entry.id & BucketId::SORTED)),
         };
         Ok(BulkLoad {
@@ -345,7 +345,7 @@ impl Catalogue {
             ticket,
             lease_ms,
             renewals: 0,
-            confirmed: earlier.is_some_and(|load| load.confirmed),
+            confirmed: earlier.is_some_and(|bulk_load| bulk_load.confirmed),
         })
     }
 
@@ -354,15 +354,15 @@ impl Catalogue {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };
-        let mut before = std::mem::take(&mut entry.hidden.generations);
+        let mut before = std::mem::take(&mut entry.bulk_state.generations);
         let retained = info.kept().iter().map(|retained| &retained.contents);
-        for generation in retained.chain(info.open_load().map(|load| &load.contents)) {
+        for generation in retained.chain(info.open_load().map(|bulk_load| &bulk_load.contents)) {
             let mut ids = before.remove(&generation_id(generation)).unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
                     .or_insert_with(|| self.new_id(author));
             }
-            entry.hidden.generations.insert(generation_id(generation), ids);
+            entry.bulk_state.generations.insert(generation_id(generation), ids);
         }
         self.entries.insert(info.name.clone(), entry);
     }
@@ -370,7 +370,7 @@ impl Catalogue {
     /// Drops an index of a bucket's hidden contents.
     pub(super) fn drop_hidden_index(&mut self, name: &str, index: &str) {
         let entry = self.entries.get_mut(name).into_iter();
-        for ids in entry.flat_map(|entry| entry.hidden.generations.values_mut()) {
+        for ids in entry.flat_map(|entry| entry.bulk_state.generations.values_mut()) {
             ids.remove(index);
         }
     }
@@ -378,7 +378,7 @@ impl Catalogue {
     /// True if the last change of the bucket's loads was in `epoch`, and has stopped writes.
     pub(crate) fn has_stopped_writes_in(&self, name: &str, epoch: RingEpoch) -> bool {
         let entry = self.entries.get(name);
-        entry.is_some_and(|entry| entry.hidden.writes_stopped_in == Some(epoch))
+        entry.is_some_and(|entry| entry.bulk_state.writes_stopped_in == Some(epoch))
     }
 
     /// Records that all nodes have adopted `epoch`, in which a load or a rollback has stopped writes.
@@ -391,10 +391,10 @@ impl Catalogue {
             return Err(conflict("the bucket was changed concurrently"));
         }
         let mut info = BucketInfo::clone(&self.entry(name)?.info);
-        let loads = info.loads.get_or_insert_default();
-        if let Some(load) = &mut loads.open {
-            load.confirmed = true;
-        } else if let Some(retained) = loads.kept.first_mut() {
+        let bulk_loads = info.loads.get_or_insert_default();
+        if let Some(bulk_load) = &mut bulk_loads.open {
+            bulk_load.confirmed = true;
+        } else if let Some(retained) = bulk_loads.kept.first_mut() {
             retained.may_have_late_writes = false;
         }
         Ok(self.replace_bucket(info))

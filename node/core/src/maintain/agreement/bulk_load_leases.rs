@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::RingEpoch;
-use quorate_wire::bulk_load::LoadChange;
+use quorate_wire::bulk_load::BulkLoadChange;
 
 use super::{
     Agreement,
@@ -18,15 +18,15 @@ use crate::{maintain::progress_reports::VotersUp, runtime::context::Cx};
 
 /// The leases of the open loads.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
+pub(crate) struct BulkLoadLeases {
     epoch: RingEpoch,
     /// The end of each lease, by bucket, ticket and number of renewals.
     expiries: BTreeMap<(String, u64, u64), Instant>,
 }
 
-impl Leases {
+impl BulkLoadLeases {
     /// Proposes to cancel a load whose lease has ended, if this node is the first voter that is up.
-    pub(crate) fn cancel_abandoned_load(
+    pub(crate) fn cancel_abandoned(
         &mut self,
         cx: &mut Cx<'_>,
         agreement: &mut Agreement,
@@ -46,7 +46,7 @@ impl Leases {
         let epoch = next_epoch(cx);
         let mut next = catalogue_to_change(cx);
         if next
-            .change_loads(cluster.me, &name, &LoadChange::Cancel(ticket), epoch)
+            .change_bulk_loads(cluster.me, &name, &BulkLoadChange::Cancel(ticket), epoch)
             .is_ok()
         {
             let note = format!("bucket {name}: an abandoned load is cancelled");
@@ -60,9 +60,9 @@ impl Leases {
         let config = &cx.cluster.config;
         if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {
             let before = std::mem::take(&mut self.expiries);
-            for (name, load) in cx.cluster.catalogue.open_loads() {
-                let lease = (name.clone(), load.ticket, load.renewals);
-                let new_end = cx.now.mono + Duration::from_millis(load.lease_ms.into());
+            for (name, bulk_load) in cx.cluster.catalogue.open_bulk_loads() {
+                let lease = (name.clone(), bulk_load.ticket, bulk_load.renewals);
+                let new_end = cx.now.mono + Duration::from_millis(bulk_load.lease_ms.into());
                 let end = before.get(&lease).copied().unwrap_or(new_end);
                 self.expiries.insert(lease, end);
             }
