@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_true_difference_is_inside_its_interval_and_one_is_not() {
+    fn confidence_interval_contains_true_ratio_and_excludes_one() {
         let Ratio { ratio, interval } =
             bootstrap_ratio(&noisy_samples(1, 100.0, 60), &noisy_samples(2, 120.0, 60), false);
         let (low, high) = interval.unwrap();
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_rarely_seem_to_differ() {
+    fn equal_distributions_rarely_give_false_positives() {
         let differ = (0..100).filter(|seed| {
             let a = noisy_samples(2 * seed, 100.0, 40);
             let b = noisy_samples(2 * seed + 1, 100.0, 40);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_says_what_is_better() {
+    fn comparison_rates_each_metric_better_worse_or_unchanged() {
         // The first second belongs to the warm-up.
         let a = run(&noisy_samples(1, 1_000.0, 31), 500.0);
         let b = run(&noisy_samples(2, 1_500.0, 31), 700.0);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_seconds_say_nothing_and_runs_count_as_runs() {
+    fn comparison_needs_five_samples_and_prefers_whole_runs() {
         let short = run(&noisy_samples(1, 1_000.0, 4), 500.0);
         let compared = compare(slice::from_ref(&short), slice::from_ref(&short));
         assert_eq!(compared.metrics[0].verdict(), "too few samples");

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_have_addresses_and_processes() {
+    fn target_url_parses_addresses_password_and_pids() {
         assert_eq!("quorate".parse(), Ok(TargetStore::Quorate));
         let servers = Servers {
             addresses: vec!["a:1".to_owned(), "b:2".to_owned()],
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_hidden_whatever_it_contains() {
+    fn password_with_special_characters_is_redacted() {
         let hidden = without_password("--also=redis://:s@e://c@a:1?pid=7");
         assert_eq!(hidden, "--also=redis://:PASSWORD@a:1?pid=7");
         assert_eq!(without_password("etcd://a:1"), "etcd://a:1");

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schedule_is_put_in_order() {
+    fn fault_schedule_is_sorted_by_time() {
         let schedule: FaultSchedule = "start n2 @20s, kill n2 @10s,pause n10 @500ms"
             .parse()
             .unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_remaining_faults_are_reverted() {
+    fn recovery_reverts_only_faults_still_active() {
         let text = "kill n1 @1s, pause n2 @2s, pause n3 @3s, start n1 @4s, kill n3 @5s";
         let actions = recovery_actions(text.parse::<FaultSchedule>().unwrap().faults());
         let names: Vec<_> = actions.iter().map(NodeFault::name).collect();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_fault_is_named() {
+    fn invalid_fault_spec_reports_its_problem() {
         for (text, problem) in [
             ("", "three words"),
             ("kill n2", "three words"),

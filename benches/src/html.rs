@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_carries_its_figures_and_nothing_from_elsewhere() {
+    fn html_report_is_self_contained_and_escaped() {
         let results = json!({
             "target": "quorate", "workload": "a", "errors": {}, "verified": false,
             "command": "bench </script> --x",

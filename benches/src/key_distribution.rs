@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scrambled_favourite_has_its_share_wherever_it_lies() {
+    fn scrambled_zipf_gives_hottest_keys_expected_share() {
         // The first rank gets 1 / 26.469 = 3.78 % of the draws, plus its share of the long tail.
         let mut zipf = draw_counts(KeyDist::Zipf, 100_000);
         let hottest = zipf[usize::try_from(fnv(0) % 100_000).unwrap()];
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_read_most_by_zipf_over_what_exists() {
+    fn latest_distribution_favours_newest_records() {
         // The newest record gets 1 / (sum of rank^-0.99 for 1,000 ranks) = 13 % of the draws.
         let latest = draw_counts(KeyDist::Latest, 1_000);
         assert!((12_000..14_000).contains(&latest[999]), "{}", latest[999]);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_follow_as_records_are_added() {
+    fn latest_distribution_adapts_to_inserted_records() {
         let mut grown = KeyChooser::new(KeyDist::Latest, 10);
         let mut made = KeyChooser::new(KeyDist::Latest, 500);
         let mut one = Pcg64Mcg::seed_from_u64(2);
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn uniform_is_even() {
+    fn uniform_distribution_draws_keys_evenly() {
         let drawn = draw_counts(KeyDist::Uniform, 100);
         assert!(drawn.iter().all(|times| (800..1_200).contains(times)));
     }
 
     #[test]
-    fn one_record_is_enough() {
+    fn distributions_work_with_one_or_two_records() {
         for dist in [KeyDist::Zipf, KeyDist::Uniform, KeyDist::Latest] {
             assert_eq!(draw_counts(dist, 1), [DRAWS]);
             assert_eq!(draw_counts(dist, 2).iter().sum::<usize>(), DRAWS);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_usual_fnv() {
+    fn hash_matches_fnv1a_test_vector() {
         // FNV-1a of eight zero bytes, as a negative number made positive.
         assert_eq!(
             fnv(0),

@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn each_workload_has_its_usual_distribution() {
+    fn key_distribution_defaults_by_workload() {
         assert_eq!(run(&["--workload", "d"]).unwrap().distribution(), KeyDist::Latest);
         assert_eq!(run(&["--workload", "a"]).unwrap().distribution(), KeyDist::Zipf);
         let explicit = run(&["--workload", "d", "--key-dist", "uniform"]).unwrap();
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_run_options_are_rejected() {
         for args in [
             &["--clients", "0"][..],
             &["--clients", "9", "--records", "8"],
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn each_output_needs_its_own_file() {
+    fn json_and_report_need_distinct_valid_paths() {
         for (args, is_valid) in [
             (["--json=-", "--report=x"], true),
             (["--json=x", "--report=-"], false),
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_a_number_or_a_range() {
+    fn value_size_parses_as_number_or_range() {
         assert_eq!("100".parse(), Ok(SizeRange { min: 100, max: 100 }));
         assert_eq!("16..4KiB".parse(), Ok(SizeRange { min: 16, max: 4096 }));
         assert!("64..16".parse::<SizeRange>().is_err());
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_takes_several_runs_a_side() {
+    fn compare_accepts_multiple_files_per_side() {
         let args = ["quorate-bench", "compare", "a.json,b.json", "c.json"];
         let BenchCommand::Compare(compare) = BenchCli::try_parse_from(args).unwrap().verb else {
             panic!("a comparison was asked for");

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn operations_are_due_at_even_steps_however_late_they_begin() {
+    async fn open_loop_keeps_fixed_schedule_when_clients_lag() {
         let pace = Arc::new(Pacer::new(Some(1_000)));
         let driver = thread::spawn({
             let pace = pace.clone();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_loop_goes_on_until_it_is_stopped() {
+    async fn closed_loop_runs_until_stopped() {
         let pace = Pacer::new(None);
         assert!(pace.next().await.is_some());
         assert_eq!(pace.backlog(), 0);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sparkline_is_as_high_as_the_rate() {
+    fn sparkline_height_is_proportional_to_rate() {
         assert_eq!(sparkline(&[0.0, 50.0, 100.0]), "▁▅█");
         assert_eq!(sparkline(&[]), "");
     }

@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unwritable_file_is_named_and_the_other_is_written() {
+    fn publish_reports_unwritable_file_and_writes_other_output() {
         let dir = tempfile::tempdir().unwrap();
         let (good, bad) = (dir.path().join("good"), dir.path().join("missing/bad"));
         for (json, report, written) in [(&good, &bad, "null\n"), (&bad, &good, "page")] {

@@ -529,7 +529,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_are_cut_within_each_phase() {
+    fn sample_intervals_restart_after_warm_up() {
         let millis = |warm_up, duration| {
             let all = sample_times(
                 Duration::from_millis(warm_up),

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_add_up_to_the_run() {
+    fn per_second_stats_merge_into_run_totals() {
         let mut total = OpStats::new();
         for second in 1..=10 {
             let mut stats = OpStats::new();

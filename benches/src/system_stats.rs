@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_has_memory_and_takes_time() {
+    fn process_usage_reports_memory_and_cpu_time() {
         let mut own = Processes::from_pids(&[std::process::id()]);
         let usage = own.usage()[0];
         assert!(usage.resident_bytes > Some(1 << 20));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_node_is_still_the_node() {
+    fn process_usage_follows_new_pid_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let node = dir.path().join("node1");
         fs::create_dir(&node).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_without_nodes_beside_it_has_no_processes() {
+    fn empty_directory_has_no_processes_and_sync_probe_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Processes::in_dev_dir(dir.path()).names().is_empty());
         assert!(fdatasync_p50(dir.path()).unwrap() < Duration::from_secs(10));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_is_named() {
+    fn environment_reports_cores_and_kernel() {
         let environment = environment();
         assert!(environment["cores"].as_u64() > Some(0), "{environment}");
         assert!(

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_three_digits_and_a_unit() {
+    fn times_format_with_three_digits_and_unit() {
         let printed = [7, 74, 740, 1_250, 99_960, 999_600, 60_000_000].map(latency);
         let expected = [
             "7.00 µs", "74.0 µs", "740 µs", "1.25 ms", "100 ms", "1.00 s", "60.0 s",
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_have_separators() {
+    fn counts_format_with_thousands_separators() {
         assert_eq!(count(1_234_567), "1,234,567");
         assert_eq!(rate(12_499.6), "12,500 op/s");
         assert_eq!(rate(0.0), "0 op/s");

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_says_whose_it_is() {
+    fn value_encodes_record_index_and_sequence_number() {
         for size in [16, 17, 100, 4_096] {
             let value = generate(7, 9, size);
             assert_eq!(value.len(), size);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_insert_keys_of_their_own() {
+    fn inserted_keys_are_unique_per_run() {
         let one = KeyNames::new(10, 5);
         let two = KeyNames::new(10, 6);
         assert_eq!(one.key(9), two.key(9));

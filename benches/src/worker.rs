@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_asked_for_once_all_before_them_are_there() {
+    fn inserted_record_is_readable_once_earlier_inserts_finish() {
         let mut inserts = InsertTracker::new(3);
         let begun: Vec<_> = std::iter::from_fn(|| inserts.begin()).collect();
         assert_eq!(begun, [0, 1, 2]);

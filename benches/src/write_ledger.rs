@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_shows() {
+    fn read_missing_acknowledged_write_is_flagged_stale() {
         let ledger = WriteLedger::new(4, 0);
         ledger.acknowledge(3, 5);
         ledger.acknowledge(3, 4);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_value_beside_its_successor_is_resurrected() {
+    fn overwritten_value_in_read_is_flagged_resurrected() {
         let ledger = WriteLedger::new(4, 2);
         ledger.acknowledge(3, 6);
         assert!(check_values(&ledger, &[5, 6]).resurrected);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_shown_twice_is_duplicated() {
+    fn value_returned_twice_is_flagged_duplicated() {
         let ledger = WriteLedger::new(4, 0);
         assert!(check_values(&ledger, &[6, 6]).duplicated);
         assert!(!check_values(&ledger, &[5, 6]).duplicated);

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_goes_on_and_only_a_prompt_answer_sets_it_back() {
+    fn cluster_clock_moves_backwards_only_after_fast_response() {
         let clock = ClusterClock::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_asked_for_again_after_a_minute_or_a_suspend() {
+    fn time_estimate_expires_after_one_minute_or_host_suspend() {
         let clock = ClusterClock::default();
         let start = Instant::now();
         clock.observe(1_000, start, start);

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_changes_only_what_the_caller_has_changed() {
+    fn edit_preserves_untouched_and_unknown_fields() {
         let stored = br#"{"prices":{"eggs":1.10,"milk":2},"unknown":[1]}"#;
         let replace_milk = |price: f64| {
             apply_edit(stored, |cart: &mut Cart| {

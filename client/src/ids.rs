@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_survives_its_text() {
+    fn context_round_trips_through_text() {
         for bytes in [&b""[..], b"a", b"\xff\xfe\xfd", &[7; 100]] {
             let context = Context::from_bytes(Bytes::copy_from_slice(bytes));
             assert_eq!(Context::from_text(&context.to_text()), Ok(context));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_id_contains_its_time() {
+    fn op_id_embeds_uuid_v7_timestamp() {
         let id = OpId::from_parts(0x0123_4567_89ab, [0xff; 16]);
         assert_eq!(id.to_string(), "0123456789ab7fffbfffffffffffffff");
         assert_eq!("01234567-89ab-7fff-bfff-ffffffffffff".parse(), Ok(id));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_id_survives_its_text() {
+    fn op_id_round_trips_through_text() {
         let id = OpId::from_bytes(*b"0123456789abcdef");
         assert_eq!(id.to_string(), "30313233343536373839616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_follows_what_is_measured() {
+    fn slow_threshold_tracks_measured_latency() {
         let now = Instant::now();
         let mut latency = LatencyEstimator::default();
         assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_slow_once_is_worth_a_try_later() {
+    fn latency_estimate_decays_without_samples() {
         let now = Instant::now();
         let mut latency = LatencyEstimator::default();
         assert_eq!(latency.expected(now), Duration::ZERO);

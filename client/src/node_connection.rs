@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_gets_are_handed_out_in_a_few_groups() {
+    fn dispatch_yields_between_groups_of_get_responses() {
         assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD), [GETS_PER_YIELD]);
         assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD + 1), [GETS_PER_YIELD, 1]);
         assert_eq!(dispatch_group_sizes(kind::GET_REPLY, 1_000), [250; DISPATCH_GROUPS_MAX]);

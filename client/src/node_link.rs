@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_share_the_wait_for_one_connection_attempt() {
+    fn failover_deadline_counts_from_start_of_shared_dial() {
         let link = NodeLink::new(None, "a:1".to_owned());
         let start = Instant::now();
         let late = start + 3 * FAILOVER_AFTER;
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_owes_answers_and_gives_none_is_silent() {
+    fn node_with_overdue_responses_is_unresponsive() {
         let link = Arc::new(NodeLink::new(None, "a:1".to_owned()));
         let start = Instant::now();
         let unresponsive = |at| link.candidate(true, at).unresponsive;

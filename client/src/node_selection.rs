@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_goes_to_the_first_replica_that_is_up() {
+    fn write_goes_to_first_live_replica() {
         let busy = Candidate {
             in_flight: 1,
             ..replica()
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_goes_to_the_second_if_that_is_much_faster() {
+    fn write_goes_to_second_replica_if_much_faster() {
         let busy = Candidate {
             in_flight: 9,
             ..replica()
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_avoid_the_worst_and_do_not_all_go_to_the_best() {
+    fn reads_avoid_busiest_replica_and_spread_over_others() {
         let busy = |in_flight| Candidate {
             in_flight,
             ..replica()
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_among_equals_are_spread_evenly() {
+    fn reads_spread_evenly_over_equal_replicas() {
         for preference in [Preference::LowestDelay, Preference::Batched] {
             let counts = pick_counts(&[replica(); 3], preference);
             assert!(counts.iter().all(|count| (900..1100).contains(count)));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_get_joins_a_batch_unless_that_is_full_or_its_node_is_slow() {
+    fn get_joins_unsent_batch_unless_full_or_node_is_slow() {
         let batch = |unsent| Candidate {
             in_flight: unsent,
             unsent,
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn latency_and_what_is_owed_count_together() {
+    fn expected_delay_combines_latency_and_in_flight_requests() {
         let near = Candidate {
             in_flight: 3,
             ..replica()
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_replica_coordinates_unless_it_is_gray() {
+    fn nearest_replica_coordinates_unless_degraded() {
         // Each node's latency includes its wait for a replica in another zone.
         let at = |min_rtt: u32, latency: u32| Candidate {
             min_rtt: min_rtt * MS,
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_gray_comes_after_every_node_that_answers() {
+    fn degraded_replica_ranks_below_all_healthy_nodes() {
         let slow = Candidate {
             latency: 50 * MS,
             ..replica()
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_gray_for_noise_or_when_all_are_slow() {
+    fn jitter_or_uniform_slowness_marks_no_node_degraded() {
         let jittery = Candidate {
             latency: 9 * MS,
             ..replica()
@@ -356,13 +356,13 @@ mod tests {
     }
 
     #[test]
-    fn an_untried_replica_comes_before_a_node_that_would_forward() {
+    fn unconnected_replica_ranks_above_connected_non_replica() {
         let nodes = [non_replica(), with_health(replica(), LinkHealth::Untried)];
         assert_eq!(pick_counts(&nodes, Preference::First), [0, 3000]);
     }
 
     #[test]
-    fn nodes_that_are_down_come_last_replicas_first() {
+    fn down_nodes_rank_last_with_replicas_before_others() {
         let nodes = [
             with_health(non_replica(), LinkHealth::Down),
             with_health(replica(), LinkHealth::Down),
@@ -376,7 +376,7 @@ mod tests {
     /// Simulates a queue at each of three nodes, one of which is ten times slower. Routing only
     /// knows latencies and unanswered requests, and must send few reads to the slow node.
     #[test]
-    fn a_slow_node_gets_few_reads_and_the_others_share_the_rest() {
+    fn slow_node_gets_few_reads_in_queueing_simulation() {
         let service = [100_u64, 100, 1000];
         let mut free_at = [0_u64; 3];
         let mut pending: [Vec<(u64, u64)>; 3] = Default::default();

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_given_back_once() {
+    fn pending_request_can_be_taken_only_once() {
         let mut pending = PendingRequests::new();
         let a = pending.insert("a");
         let b = pending.insert("b");
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_id_does_not_reach_the_slots_next_value() {
+    fn stale_request_id_does_not_match_reused_slot() {
         let mut pending = PendingRequests::new();
         let old = pending.insert("old");
         pending.take(old);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_nobody_gave_out_find_nothing() {
+    fn unknown_request_ids_return_none() {
         let mut pending = PendingRequests::<()>::new();
         for id in [0, 1, u64::MAX, 1 << 32] {
             assert_eq!(pending.take(id), None);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_leaves_every_slot_free() {
+    fn drain_frees_all_slots() {
         let mut pending = PendingRequests::new();
         let ids: Vec<u64> = (0..10).map(|n| pending.insert(n)).collect();
         pending.take(ids[3]);

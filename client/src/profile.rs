@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_relative_to_the_file() {
+    fn certificate_paths_are_relative_to_profile_file() {
         let profile =
             load("nodes=['h:1']\nca='c/ca.pem'\ncert='client.pem'\nkey='client.key'").unwrap();
         assert_eq!(profile.ca, Path::new("c/ca.pem"));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_missing_keys_and_no_nodes_are_errors() {
+    fn profile_rejects_unknown_fields_and_missing_nodes() {
         let rest = "ca='a'\ncert='b'\nkey='c'";
         let unknown = load(&format!("nodes=['h:1']\nnode='x'\n{rest}"));
         assert!(unknown.unwrap_err().to_string().contains("unknown field"));

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_a_ceiling_and_stay_within_it() {
+    fn backoff_stays_below_doubling_ceiling() {
         let mut backoff = Backoff::new(1);
         let mut ceiling = BACKOFF_INITIAL;
         for _ in 0..20 {
@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn pauses_lie_anywhere_below_their_ceiling() {
+    fn backoff_uses_full_jitter() {
         let first = (0..1000).map(|seed| Backoff::new(seed).next_delay().as_millis());
         let delays: std::collections::BTreeSet<_> = first.collect();
         assert!((0..BACKOFF_INITIAL.as_millis()).all(|ms| delays.contains(&ms)));
     }
 
     #[test]
-    fn pauses_are_a_function_of_the_seed() {
+    fn backoff_is_deterministic_for_same_seed() {
         let pauses = |seed| {
             let mut backoff = Backoff::new(seed);
             (0..8).map(|_| backoff.next_delay()).collect::<Vec<_>>()
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_ends_and_successes_refill_it() {
+    fn retry_budget_runs_out_and_refills_on_success() {
         let budget = RetryBudget::new();
         for _ in 0..BUDGET_RETRIES {
             assert!(budget.try_spend());
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_does_not_grow_beyond_its_start() {
+    fn retry_budget_is_capped_at_initial_size() {
         let budget = RetryBudget::new();
         (0..100).for_each(|_| budget.deposit());
         let tries = 0..2 * BUDGET_RETRIES;

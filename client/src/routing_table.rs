@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_asked_of_its_replicas_first_then_of_everyone_then_of_the_profile() {
+    fn failover_tries_replicas_then_other_members_then_seeds() {
         let table = RoutingTable::new(ring(5), MAIN_SITE, None);
         let seeds = [Arc::new(NodeLink::new(None, "seed:1".to_owned()))];
         let order = failover_order(&table, &seeds, Route::Key("b", b"k"));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn no_request_goes_to_another_site() {
+    fn requests_stay_in_client_site() {
         let link_of = |member: &Member| {
             let site = if member.name.as_str() < "n5" {
                 "eu"
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_go_where_little_is_in_flight() {
+    fn reads_balance_in_flight_requests_across_replicas() {
         let table = RoutingTable::new(ring(3), MAIN_SITE, None);
         let route = Route::Key("b", b"k");
         let choose = |random| {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_moved_gets_a_new_link() {
+    fn member_with_new_address_gets_new_connection() {
         let old = RoutingTable::new(ring(3), MAIN_SITE, None);
         assert!(!old.is_outdated_by(&ring(3)));
         let n2 = NodeId::of_name("n2");
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_ring_keeps_the_links_of_members_that_stay() {
+    fn ring_update_keeps_connections_to_remaining_members() {
         let old = RoutingTable::new(ring(3), MAIN_SITE, None);
         let new = RoutingTable::new(ring(4), MAIN_SITE, Some(&old));
         for name in ["n1", "n2", "n3"] {

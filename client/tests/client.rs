@@ -59,7 +59,7 @@ fn write_ack() -> Reaction {
 }
 
 #[tokio::test]
-async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
+async fn reads_spread_over_reported_number_of_replicas() {
     let contacted = Arc::new(Mutex::new(BTreeSet::new()));
     let record = contacted.clone();
     let react = handler(move |node, _| {
@@ -79,7 +79,7 @@ async fn reads_are_spread_over_all_replicas_that_a_node_reports() {
 }
 
 #[tokio::test]
-async fn what_is_put_is_got() {
+async fn get_returns_value_and_context_of_put() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let none = client.get("b", "k").send().await.unwrap();
@@ -92,7 +92,7 @@ async fn what_is_put_is_got() {
 }
 
 #[tokio::test]
-async fn the_ring_tells_the_time_once_the_node_knows_it() {
+async fn client_learns_cluster_time_from_ring_response() {
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     raw::ring(&client).await.unwrap();
@@ -104,7 +104,7 @@ async fn the_ring_tells_the_time_once_the_node_knows_it() {
 }
 
 #[tokio::test]
-async fn hundreds_of_callers_share_one_connection_to_each_node() {
+async fn concurrent_callers_share_one_connection_per_node() {
     let store = MockStore::default();
     let count = AtomicUsize::new(0);
     // The answers arrive in another order than the requests.
@@ -141,7 +141,7 @@ async fn hundreds_of_callers_share_one_connection_to_each_node() {
 }
 
 #[tokio::test]
-async fn a_large_value_travels_whole_and_one_too_large_is_refused_here() {
+async fn largest_value_round_trips_and_oversized_value_is_rejected() {
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![9; 4 << 20]);
@@ -153,7 +153,7 @@ async fn a_large_value_travels_whole_and_one_too_large_is_refused_here() {
 }
 
 #[tokio::test]
-async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
+async fn write_is_retried_with_same_op_id_after_node_restart() {
     let retries = Arc::new(Mutex::new(Vec::new()));
     let recorded = retries.clone();
     let mut cluster = MockCluster::start(
@@ -187,7 +187,7 @@ async fn a_killed_and_restarted_node_is_found_again_and_the_write_sent_again() {
 }
 
 #[tokio::test]
-async fn a_node_that_falls_silent_is_left_for_another() {
+async fn client_fails_over_from_unresponsive_node() {
     let mut cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..50_u8 {
@@ -202,7 +202,7 @@ async fn a_node_that_falls_silent_is_left_for_another() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_is_unknown() {
+async fn write_without_response_has_unknown_outcome() {
     let cluster = MockCluster::start(3, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;
     let put = client.put("b", "k", "v").timeout(SHORT_TIMEOUT);
@@ -218,7 +218,7 @@ async fn a_write_without_an_answer_is_unknown() {
 }
 
 #[tokio::test]
-async fn a_refused_write_is_certainly_not_applied() {
+async fn rejected_write_reports_not_applied() {
     for code in [
         ErrorCode::Conflict,
         ErrorCode::Denied,
@@ -236,7 +236,7 @@ async fn a_refused_write_is_certainly_not_applied() {
 }
 
 #[tokio::test]
-async fn a_slow_read_is_asked_of_another_node_as_well() {
+async fn slow_read_is_hedged_to_another_node() {
     let first = Arc::new(Mutex::new(None));
     let store = MockStore::default();
     let cluster = MockCluster::start(
@@ -255,7 +255,7 @@ async fn a_slow_read_is_asked_of_another_node_as_well() {
 }
 
 #[tokio::test]
-async fn a_node_that_sends_garbage_is_left_and_nothing_panics() {
+async fn client_fails_over_after_invalid_frame() {
     let tries = AtomicUsize::new(0);
     let cluster = MockCluster::start(
         3,
@@ -269,7 +269,7 @@ async fn a_node_that_sends_garbage_is_left_and_nothing_panics() {
 }
 
 #[tokio::test]
-async fn a_pinned_client_asks_one_node_only() {
+async fn pinned_client_contacts_only_one_node() {
     let contacted = Arc::new(Mutex::new(BTreeSet::new()));
     let recorded = contacted.clone();
     let store = MockStore::default();
@@ -292,7 +292,7 @@ async fn a_pinned_client_asks_one_node_only() {
 }
 
 #[tokio::test]
-async fn an_update_that_was_overtaken_begins_again() {
+async fn update_retries_after_concurrent_write() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let mut writers = tokio::task::JoinSet::new();
@@ -316,7 +316,7 @@ async fn an_update_that_was_overtaken_begins_again() {
 }
 
 #[tokio::test]
-async fn keys_are_listed_page_by_page() {
+async fn key_listing_follows_cursors_up_to_limit() {
     let cluster = MockCluster::start(
         1,
         handler(|_, request| {
@@ -354,7 +354,7 @@ async fn keys_are_listed_page_by_page() {
 }
 
 #[tokio::test]
-async fn a_bucket_is_made_at_most_once() {
+async fn create_bucket_is_not_retried_after_lost_connection() {
     let creations = Arc::new(AtomicUsize::new(0));
     let count = creations.clone();
     let cluster = MockCluster::start(
@@ -382,7 +382,7 @@ async fn a_bucket_is_made_at_most_once() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_not_there_is_unreachable() {
+async fn connect_reports_unreachable_if_all_nodes_are_down() {
     let mut cluster = MockCluster::start(2, store_handler());
     cluster.kill(0);
     cluster.kill(1);
@@ -397,7 +397,7 @@ async fn a_cluster_that_is_not_there_is_unreachable() {
 }
 
 #[tokio::test]
-async fn one_live_node_of_the_profile_is_enough() {
+async fn connect_succeeds_with_one_live_seed_node() {
     let mut cluster = MockCluster::start(3, store_handler());
     cluster.kill(0);
     cluster.kill(1);
@@ -407,7 +407,7 @@ async fn one_live_node_of_the_profile_is_enough() {
 
 /// Each client has its own runtime, as in a command that sends one request and ends.
 #[test]
-fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
+fn close_notifies_nodes_without_waiting_for_response() {
     let cluster = MockCluster::start(1, store_handler());
     let runtime = || {
         tokio::runtime::Builder::new_current_thread()
@@ -440,7 +440,7 @@ fn a_client_that_ends_tells_its_nodes_and_waits_for_no_answer() {
 }
 
 #[tokio::test]
-async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
+async fn node_error_takes_precedence_over_connection_errors() {
     let mut cluster = MockCluster::start(
         3,
         handler(|_, _| Reaction::Respond(error(ErrorCode::Unavailable))),
@@ -455,7 +455,7 @@ async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
 }
 
 #[tokio::test]
-async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
+async fn delete_with_failed_read_advises_explicit_context() {
     let cluster = MockCluster::start(
         1,
         handler(|_, _| {
@@ -474,7 +474,7 @@ async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
 }
 
 #[tokio::test]
-async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
+async fn connect_fails_fast_on_closed_ports() {
     let mut cluster = MockCluster::start(3, store_handler());
     for number in 0..3 {
         cluster.kill(number);
@@ -490,7 +490,7 @@ async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
 }
 
 #[tokio::test]
-async fn a_client_of_another_cluster_is_denied() {
+async fn client_of_other_cluster_is_denied() {
     let cluster = MockCluster::start(1, store_handler());
     let other = MockCluster::start(1, store_handler());
     let mut profile = cluster.profile.clone();
@@ -500,7 +500,7 @@ async fn a_client_of_another_cluster_is_denied() {
 }
 
 #[tokio::test]
-async fn a_context_goes_to_the_node_as_it_came() {
+async fn context_parsed_from_text_works_in_conditional_put() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let first = client.put("b", "k", "1").send().await.unwrap();

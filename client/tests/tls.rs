@@ -80,7 +80,7 @@ async fn handshake(node: &Credentials, client: &Credentials, alpn: Alpn) -> Hand
 }
 
 #[tokio::test]
-async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
+async fn certificate_role_must_match_alpn_protocol() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     for role in [Role::Read, Role::Write, Role::Admin, Role::Node] {
@@ -105,7 +105,7 @@ async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
 }
 
 #[tokio::test]
-async fn of_several_addresses_the_one_that_answers_is_used() {
+async fn connect_any_skips_unreachable_addresses() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let (server, address) = server(&node);
@@ -128,7 +128,7 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
 }
 
 #[tokio::test]
-async fn packets_grow_to_what_the_path_carries() {
+async fn mtu_discovery_raises_packet_size() {
     let ca = CertificateAuthority::new();
     let (server, address) = server(&ca.credentials(CLUSTER_ID, Role::Node, "n1"));
     let client = ca.credentials(CLUSTER_ID, Role::Read, "me");
@@ -148,7 +148,7 @@ async fn packets_grow_to_what_the_path_carries() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_ca_is_refused_by_both_sides() {
+async fn certificate_from_other_ca_is_rejected_by_both_sides() {
     let ours = CertificateAuthority::new();
     let theirs = CertificateAuthority::new();
     let node = ours.credentials(CLUSTER_ID, Role::Node, "n1");
@@ -171,7 +171,7 @@ async fn a_certificate_of_another_ca_is_refused_by_both_sides() {
 }
 
 #[tokio::test]
-async fn an_expired_and_a_future_certificate_are_refused() {
+async fn expired_or_not_yet_valid_certificate_is_rejected() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
@@ -190,7 +190,7 @@ async fn an_expired_and_a_future_certificate_are_refused() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_cluster_is_refused_by_both_sides() {
+async fn certificate_of_other_cluster_is_rejected_by_both_sides() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     for role in [Role::Admin, Role::Node] {
@@ -207,7 +207,7 @@ async fn a_certificate_of_another_cluster_is_refused_by_both_sides() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
+async fn client_without_certificate_is_rejected() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let mut roots = rustls::RootCertStore::empty();
@@ -233,7 +233,7 @@ async fn a_client_without_a_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_client_does_not_pass_for_a_node() {
+async fn client_certificate_cannot_impersonate_node() {
     let ca = CertificateAuthority::new();
     let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
     let uri = ca
@@ -247,7 +247,7 @@ async fn a_client_does_not_pass_for_a_node() {
 }
 
 #[tokio::test]
-async fn key_usage_is_checked() {
+async fn node_certificate_without_server_auth_usage_is_rejected() {
     let ca = CertificateAuthority::new();
     let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
     let uri = ca
@@ -262,7 +262,7 @@ async fn key_usage_is_checked() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_the_one_expected_is_refused() {
+async fn node_with_unexpected_name_is_rejected() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let peer = ca.credentials(CLUSTER_ID, Role::Node, "n2");
@@ -273,7 +273,7 @@ async fn a_node_that_is_not_the_one_expected_is_refused() {
 }
 
 #[test]
-fn a_certificate_names_exactly_one_identity() {
+fn certificate_must_contain_exactly_one_identity_uri() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
     for (uris, count) in [
@@ -293,7 +293,7 @@ fn a_certificate_names_exactly_one_identity() {
 }
 
 #[test]
-fn files_are_read_and_an_open_key_is_refused() {
+fn credentials_require_valid_pem_files_and_private_key_mode() {
     use std::os::unix::fs::PermissionsExt;
 
     let dir = tempfile::tempdir().unwrap();
@@ -321,7 +321,7 @@ fn files_are_read_and_an_open_key_is_refused() {
 }
 
 #[test]
-fn a_group_may_read_a_key_only_if_root_has_made_it_read_only() {
+fn group_readable_key_must_be_root_owned_and_read_only() {
     use quorate_client::tls::has_private_permissions;
 
     assert!(has_private_permissions(0o600, 1000) && has_private_permissions(0o400, 1000) && has_private_permissions(0o440, 0));

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probe_timeout_grows_with_every_sign_up_to_its_maximum_and_comes_back() {
+    fn timeout_scales_with_health_score_up_to_maximum() {
         let mut health = LocalHealth::new(4);
         let second = Duration::from_secs(1);
         health.degrade(3);
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_maximum_there_is_no_multiplier() {
+    fn zero_maximum_score_disables_timeout_scaling() {
         let mut health = LocalHealth::new(0);
         health.degrade(u32::MAX);
         assert_eq!(health.scale_timeout(Duration::from_secs(1)), Duration::from_secs(1));

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_late_answers_are_no_distance() {
+    fn round_trip_estimate_is_minimum_of_recent_samples() {
         let mut rtt = RttEstimator::UNKNOWN;
         let mut after = |sequence: u64, ms: u64| {
             rtt.on_ping_sent(Instant::START, sequence);

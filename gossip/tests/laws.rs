@@ -74,7 +74,7 @@ proptest! {
     /// For any input: nothing panics, messages and timeouts keep their limits, the detector always
     /// reports itself as up, and no member goes back to an older state.
     #[test]
-    fn a_detector_keeps_its_bounds_whatever_it_hears(
+    fn failure_detector_keeps_invariants_under_arbitrary_input(
         steps in prop::collection::vec(any_input(), 1..60),
     ) {
         let mut detector = detector(3, 12);
@@ -116,7 +116,7 @@ proptest! {
     /// The number of messages that carry one membership update grows only logarithmically with the
     /// cluster size.
     #[test]
-    fn news_ride_a_bounded_number_of_times(members in 2_u64..600) {
+    fn update_retransmissions_are_logarithmic_in_cluster_size(members in 2_u64..600) {
         let mut detector = detector(1, members);
         while detector.poll_output().is_some() {}
         let update = member_update(members, 9, MemberState::Suspect);
@@ -158,7 +158,7 @@ fn deliver_sync_messages(now: Instant, one: &mut Gossip, other: &mut Gossip) -> 
 }
 
 #[test]
-fn pages_carry_what_no_news_did() {
+fn membership_table_sync_recovers_lost_updates() {
     let mut a = detector(1, MEMBERS);
     let mut b = detector(2, MEMBERS);
     for node in 3..=MEMBERS {

@@ -109,7 +109,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_large_cluster_has_few_neighbours_and_notices_a_tenth_of_its_members_die() {
+fn large_cluster_detects_failures_with_few_neighbours() {
     const COUNT: usize = 100;
     let mut cluster = Cluster::new(COUNT, 0.0, 1);
     cluster.run(Duration::from_secs(5));
@@ -127,7 +127,7 @@ fn a_large_cluster_has_few_neighbours_and_notices_a_tenth_of_its_members_die() {
 }
 
 #[test]
-fn every_node_soon_knows_how_far_a_small_site_is() {
+fn all_nodes_measure_round_trip_to_small_remote_site() {
     const COUNT: usize = 40;
     let mut cluster = Cluster::new(COUNT, 0.0, 1);
     cluster.remote_site_size = 3;
@@ -145,14 +145,14 @@ fn every_node_soon_knows_how_far_a_small_site_is() {
 }
 
 #[test]
-fn a_quiet_cluster_stays_up() {
+fn members_stay_up_without_faults() {
     let mut cluster = Cluster::new(7, 0.0, 1);
     cluster.run(Duration::from_mins(2));
     assert!((0..7).all(|at| cluster.all_report_state(at, MemberState::Up)));
 }
 
 #[test]
-fn everybody_learns_of_a_death_and_of_the_return() {
+fn all_members_detect_crash_and_restart() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(8, 0.05, seed);
         cluster.run(Duration::from_secs(5));
@@ -171,7 +171,7 @@ fn everybody_learns_of_a_death_and_of_the_return() {
 }
 
 #[test]
-fn heavy_loss_leaves_nobody_down_for_ever() {
+fn members_return_to_up_after_heavy_packet_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(10, 0.3, seed);
         cluster.run(Duration::from_mins(1));
@@ -185,7 +185,7 @@ fn heavy_loss_leaves_nobody_down_for_ever() {
 }
 
 #[test]
-fn a_node_cut_off_thinks_the_others_down_and_comes_back() {
+fn paused_node_returns_to_up_after_resuming() {
     let mut cluster = Cluster::new(5, 0.0, 9);
     cluster.run(Duration::from_secs(2));
     let paused = cluster.nodes[4].take();
@@ -207,7 +207,7 @@ fn any_update() -> impl Strategy<Value = MemberUpdate> {
 
 proptest! {
     #[test]
-    fn news_has_one_order_whatever_comes_first(a in any_update(), b in any_update(), c in any_update()) {
+    fn update_merge_is_commutative_associative_and_idempotent(a in any_update(), b in any_update(), c in any_update()) {
         let merge = |x: MemberUpdate, y: MemberUpdate| if y.supersedes(&x) { y } else { x };
         prop_assert_eq!(merge(a, b), merge(b, a));
         prop_assert_eq!(merge(merge(a, b), c), merge(a, merge(b, c)));

@@ -158,12 +158,12 @@ mod tests {
     use clap::CommandFactory as _;
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn the_format_is_known_even_if_nothing_else_is() {
+    fn output_format_is_detected_in_unparsable_arguments() {
         let format_of = |text: &str| format_from_args(text.split(' ').map(OsString::from));
         assert_eq!(format_of("frobnicate --output json"), OutputFormat::Json);
         assert_eq!(format_of("ring plan --output=json"), OutputFormat::Json);

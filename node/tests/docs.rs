@@ -104,7 +104,7 @@ fn reencode(frame: &Frame) -> Bytes {
 }
 
 #[test]
-fn every_frame_in_the_protocol_is_what_the_code_writes() {
+fn documented_frames_match_encoder_and_golden_bytes() {
     let golden: String = GOLDEN.concat();
     let golden: String = golden.split("\\\n").map(str::trim_start).collect();
     let vectors = documented_frames();
@@ -156,7 +156,7 @@ fn table_rows(heading: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn tokens_and_ids_in_the_protocol_are_the_rings() {
+fn documented_tokens_and_node_ids_match_code() {
     for row in table_rows("| seed | bucket | key | token | of 256 |") {
         let token = Token::of(row[0].parse().unwrap(), &row[1], row[2].as_bytes());
         let partition = Partitions::new(256).unwrap().of(token);
@@ -171,7 +171,7 @@ fn tokens_and_ids_in_the_protocol_are_the_rings() {
 }
 
 #[test]
-fn the_ring_in_the_protocol_is_the_code_s() {
+fn documented_ring_encoding_matches_code() {
     let member =
         |n: u8| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "default", 1).unwrap();
     let members = vec![member(1), member(2), member(3)];
@@ -210,7 +210,7 @@ fn sources_under(dir: &Path, found: &mut String) {
 }
 
 #[test]
-fn every_metric_in_the_chapters_exists() {
+fn documented_metrics_exist() {
     let mut sources = String::new();
     let shell = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("server/src");
     sources_under(&shell, &mut sources);

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_cover_the_tokens_without_gap_or_overlap() {
+    fn partitions_cover_token_space_without_gaps_or_overlaps() {
         for count in [8, 256, 65_536] {
             let partitions = Partitions::new(count).unwrap();
             let mut next = Some(0);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_counts_are_refused() {
+    fn invalid_partition_counts_are_rejected() {
         for count in [0, 1, 4, 9, 100, 131_072] {
             assert_eq!(Partitions::new(count), None);
         }

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn murmur3_gives_the_published_answer() {
+    fn murmur3_matches_published_test_vector() {
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(b"hello"), 0).unwrap();
         assert_eq!(hash, 0x5b1e_906a_48ae_1d19_cbd8_a7b3_41bd_9b02);
         assert_eq!(
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_the_hash_of_length_bucket_and_key() {
+    fn token_hashes_length_prefixed_bucket_and_key() {
         for (bucket, key) in [
             ("b", &b"k"[..]),
             ("default", b""),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_and_seeds_separate_keys() {
+    fn token_depends_on_bucket_boundary_and_seed() {
         assert_ne!(Token::of(1, "ab", b"c"), Token::of(1, "a", b"bc"));
         assert_ne!(Token::of(1, "a", b"b"), Token::of(2, "a", b"b"));
     }

@@ -34,7 +34,7 @@ fn uuid(node: NodeId) -> NodeUuid {
 }
 
 #[test]
-fn a_join_moves_little_more_than_it_must() {
+fn join_moves_close_to_minimum_number_of_replicas() {
     for count in [5, 8, 20] {
         let config = initial_config(count, 256);
         let staged = staged(&config, [Change::Join(member(count))]);
@@ -47,7 +47,7 @@ fn a_join_moves_little_more_than_it_must() {
 }
 
 #[test]
-fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
+fn zone_and_weight_changes_respread_replicas_across_zones() {
     let config = initial_config(6, 64);
     let zone = |at: usize, zone: &str| Change::Zone(format!("n{at}"), zone.to_owned());
     let changes = [zone(0, "a"), zone(1, "a"), zone(2, "b"), zone(3, "b")];
@@ -72,7 +72,7 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
 }
 
 #[test]
-fn a_replacement_takes_exactly_the_places_of_the_replaced() {
+fn replacement_node_takes_over_only_replaced_nodes_replicas() {
     let config = initial_config(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
@@ -86,7 +86,7 @@ fn a_replacement_takes_exactly_the_places_of_the_replaced() {
 }
 
 #[test]
-fn doubling_the_partitions_moves_nothing() {
+fn doubling_partition_count_moves_no_replicas() {
     let config = initial_config(5, 64);
     let plan = ChangePlan::new(
         &config,
@@ -108,7 +108,7 @@ fn doubling_the_partitions_moves_nothing() {
 }
 
 #[test]
-fn nonsense_makes_no_plan() {
+fn plan_rejects_invalid_or_empty_staged_changes() {
     let config = initial_config(3, 8);
     let plan = |change| ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3));
     let unknown = Change::Leave("n7".to_owned());
@@ -127,7 +127,7 @@ fn nonsense_makes_no_plan() {
 }
 
 #[test]
-fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change() {
+fn plan_rejects_dead_node_as_replacement() {
     let config = initial_config(4, 8);
     let changes = [
         Change::Remove("n1".to_owned()),
@@ -138,7 +138,7 @@ fn a_node_that_is_removed_as_dead_does_not_replace_a_member_in_the_same_change()
 }
 
 #[test]
-fn a_change_goes_through_its_steps_and_chains_their_hashes() {
+fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     let stable = initial_config(4, 64);
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
     let moving = stable.begin_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
@@ -170,7 +170,7 @@ fn a_change_goes_through_its_steps_and_chains_their_hashes() {
 }
 
 #[test]
-fn buckets_go_along_with_every_later_configuration() {
+fn bucket_catalogue_survives_ring_changes() {
     let stable = initial_config(4, 64);
     let defined = stable.with_buckets(b"buckets".to_vec(), "bucket b: create".to_owned());
     assert_eq!(
@@ -198,7 +198,7 @@ fn buckets_go_along_with_every_later_configuration() {
 }
 
 #[test]
-fn a_directory_nobody_named_does_not_vote() {
+fn member_votes_only_with_its_registered_data_directory() {
     let stable = initial_config(3, 8);
     let node = member(0).id;
     let other = NodeUuid::new(99);
@@ -215,7 +215,7 @@ fn a_directory_nobody_named_does_not_vote() {
 }
 
 #[test]
-fn members_that_join_or_leave_are_named_during_the_whole_change_and_no_longer() {
+fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let stable = with_directories(&initial_config(4, 8));
     let next = stable.ring.successor((2..5).map(member).collect()).unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
@@ -243,7 +243,7 @@ fn with_directories(config: &ClusterConfig) -> ClusterConfig {
 }
 
 #[test]
-fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
+fn suspended_member_cannot_vote_until_directory_is_registered() {
     let stable = with_directories(&initial_config(3, 8));
     let node = member(0).id;
     let other = NodeUuid::new(99);
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn copies_of_staged_changes_become_equal_in_any_order(
+    fn staged_changes_converge_in_any_merge_order(
         left in prop::collection::vec((0_usize..4, 0_u64..3), 0..6),
         right in prop::collection::vec((0_usize..4, 0_u64..3), 0..6),
     ) {
@@ -312,7 +312,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_configurations_never_panic(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
+    fn decoding_corrupt_cluster_config_never_panics(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
         let stable = initial_config(3, 8);
         let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
         let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();

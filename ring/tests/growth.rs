@@ -146,7 +146,7 @@ fn min_imbalance(ring: &Ring) -> f64 {
 }
 
 #[test]
-fn growth_from_three_to_thirty_nodes_is_even_and_moves_little() {
+fn growth_to_30_nodes_stays_balanced_with_few_moves() {
     println!(
         "| cluster | partitions | growth | fullest / mean at 30 \
          | fullest / best possible, worst step | moved / least possible, all steps \

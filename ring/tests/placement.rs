@@ -83,7 +83,7 @@ fn check_distinct(ring: &Ring) {
 }
 
 #[test]
-fn equal_nodes_hold_equally_much_at_every_n() {
+fn equal_weights_give_balanced_replicas_for_every_n() {
     for (count, q) in [(3, 8), (4, 64), (5, 256), (7, 256), (30, 1024), (64, 4096)] {
         let ring = initial_ring(equal_members(count), q);
         check_distinct(&ring);
@@ -97,7 +97,7 @@ fn equal_nodes_hold_equally_much_at_every_n() {
 }
 
 #[test]
-fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
+fn ring_of_200_nodes_stays_balanced_after_leave() {
     let ring = initial_ring(equal_members(200), 65_536);
     check_distinct(&ring);
     let replicas = replicas_per_weight(&ring, 3);
@@ -113,7 +113,7 @@ fn two_hundred_nodes_and_sixty_five_thousand_partitions() {
 }
 
 #[test]
-fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
+fn join_moves_only_fair_share_of_new_node() {
     for count in [3_usize, 5, 9, 29] {
         let ring = initial_ring(equal_members(count), 1024);
         let next = ring.successor(equal_members(count + 1)).unwrap();
@@ -132,7 +132,7 @@ fn a_newcomer_takes_its_fair_share_and_nobody_else_moves() {
 }
 
 #[test]
-fn growing_one_by_one_keeps_balance() {
+fn ring_stays_balanced_over_successive_joins() {
     let mut ring = initial_ring(equal_members(3), 256);
     for count in 4..=20 {
         ring = ring.successor(equal_members(count)).unwrap();
@@ -142,7 +142,7 @@ fn growing_one_by_one_keeps_balance() {
 }
 
 #[test]
-fn weights_decide_the_share() {
+fn replica_counts_are_proportional_to_weights() {
     let ring = initial_ring(
         members(12, 1, |at| 1 + u32::try_from(at % 4).unwrap()),
         1024,
@@ -151,7 +151,7 @@ fn weights_decide_the_share() {
 }
 
 #[test]
-fn fallbacks_are_everyone_else_once() {
+fn fallbacks_list_each_non_owner_once() {
     let ring = initial_ring(equal_members(9), 64);
     for partition in (0..64).map(Partition) {
         let mut all: Vec<_> = ring.partition_owners(partition, Placement::new(3)).to_vec();
@@ -162,7 +162,7 @@ fn fallbacks_are_everyone_else_once() {
 }
 
 #[test]
-fn bytes_are_pinned() {
+fn ring_encoding_matches_golden_hash() {
     let ring = initial_ring(equal_members(2), 8);
     let bytes = ring.to_bytes();
     assert_eq!(
@@ -177,7 +177,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_cluster_keeps_the_laws_through_a_change(
+    fn membership_change_keeps_owners_and_zones_distinct(
         count in 1_usize..24,
         zones in 1_usize..5,
         bits in 3_u32..9,
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_never_panic(at in 0_usize..400, flip in 1_u8..=255, cut in 0_usize..400) {
+    fn decoding_corrupt_ring_never_panics(at in 0_usize..400, flip in 1_u8..=255, cut in 0_usize..400) {
         let mut bytes = initial_ring(equal_members(5), 16).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;

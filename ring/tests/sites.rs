@@ -52,7 +52,7 @@ fn counts(ring: &Ring, placement: Placement) -> Vec<(&str, u8)> {
 
 proptest! {
     #[test]
-    fn each_site_has_its_replicas_and_a_join_moves_nothing_in_another(eu in 1..8_usize, us in 1..8_usize) {
+    fn join_in_one_site_moves_no_replicas_in_other_sites(eu in 1..8_usize, us in 1..8_usize) {
         let config = initial_config(&[("eu", eu), ("us", us)]);
         let default = config.ring.placement("default").unwrap();
         let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
@@ -70,7 +70,7 @@ proptest! {
 }
 
 #[test]
-fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
+fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
     let config = initial_config(&[("eu", 5)]);
     let three = Placement::new(3);
     let wider = Change::Bucket("a".to_owned(), Target::Replicas(5));
@@ -101,7 +101,7 @@ fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
 }
 
 #[test]
-fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
+fn bucket_move_to_populated_site_moves_all_replicas() {
     let config = initial_config(&[("eu", 3), ("us", 3)]);
     let three = Placement::new(3);
     let spread = [
@@ -132,7 +132,7 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
 }
 
 #[test]
-fn a_site_is_added_and_removed_with_its_placement() {
+fn site_can_be_added_and_removed_with_placement_change() {
     let config = initial_config(&[("eu", 3)]);
     let three = Placement::new(3);
     let mut changes: Vec<_> = (0..3).map(|at| Change::Join(member("us", at))).collect();
@@ -185,7 +185,7 @@ fn a_site_is_added_and_removed_with_its_placement() {
 }
 
 #[test]
-fn a_bad_placement_is_refused_with_its_reason() {
+fn invalid_placement_is_rejected_with_reason() {
     let config = initial_config(&[("eu", 6), ("us", 2)]);
     let default = config.ring.placement("default").unwrap();
     let bucket = |target| Change::Bucket("b".to_owned(), target);

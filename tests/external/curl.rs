@@ -27,7 +27,7 @@ fn curl_commands(document: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_commands_for_curl_are_answered_as_the_texts_say() {
+fn documented_curl_commands_return_documented_statuses() {
     let curl = Command::new("curl").arg("--version").output();
     curl.expect("this test needs curl (Debian: apt-get install curl)");
     let dev = DevCluster::start();

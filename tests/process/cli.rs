@@ -24,7 +24,7 @@ use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
 use quorate_harness::{DevCluster, parse_output, wait_until, words};
 
 #[test]
-fn a_value_is_written_read_replaced_and_deleted() {
+fn put_get_and_delete_round_trip_with_siblings() {
     let dev = DevCluster::shared_with_bucket("basics");
     let put = dev.ok(&["put", "basics", "k", "one"]);
     assert_eq!(
@@ -63,7 +63,7 @@ fn a_value_is_written_read_replaced_and_deleted() {
 }
 
 #[test]
-fn bytes_of_every_kind_come_back_as_they_were() {
+fn binary_values_round_trip_via_hex_file_and_stdin() {
     let dev = DevCluster::shared_with_bucket("bytes");
     dev.ok(&["put", "bytes", "00ff", "fe00", "--hex"]);
     let get = dev.ok(&["get", "bytes", "AP8=", "--base64"]);
@@ -108,7 +108,7 @@ fn run_raw_args(dev: &DevCluster, args: &[&str], bytes: &[&[u8]]) -> String {
 }
 
 #[test]
-fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
+fn binary_keys_can_be_written_listed_and_deleted() {
     let dev = DevCluster::shared_with_bucket("binary");
     let keys: [&[u8]; 4] = [b"caf\xe9", b"two\nlines", b"-dash", b"it's"];
     for key in keys {
@@ -145,7 +145,7 @@ fn a_key_that_is_no_text_is_written_listed_read_and_deleted() {
 }
 
 #[test]
-fn the_last_context_is_the_one_of_the_last_answer() {
+fn context_last_uses_context_of_previous_response() {
     let dev = DevCluster::shared_with_bucket("recent");
     let last = |value| ["put", "recent", "k", value, "--context", "last"];
     dev.fails(2, "bad_context", &last("too soon"));
@@ -175,7 +175,7 @@ fn the_last_context_is_the_one_of_the_last_answer() {
 }
 
 #[test]
-fn people_see_a_context_only_if_they_ask() {
+fn text_output_hides_context_without_show_context() {
     let dev = DevCluster::shared_with_bucket("shown");
     let shown = |line: &str| {
         let text = run_raw_args(&dev, &line.split(' ').collect::<Vec<_>>(), &[]);
@@ -192,7 +192,7 @@ fn people_see_a_context_only_if_they_ask() {
 }
 
 #[test]
-fn one_operation_id_is_applied_once_and_preconditions_hold() {
+fn put_honours_op_id_conditions_and_ttl() {
     let dev = DevCluster::shared_with_bucket("once");
     let id = "00112233445566778899aabbccddeeff";
     let first = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
@@ -235,7 +235,7 @@ fn one_operation_id_is_applied_once_and_preconditions_hold() {
 }
 
 #[test]
-fn a_failed_condition_on_a_strong_key_names_its_cause() {
+fn failed_condition_on_strong_key_reports_cause() {
     let dev = DevCluster::shared_with_bucket("causes");
     dev.ok(&words("bucket create causes-strong --mode strong"));
     let wait_for_error = |command: &[&str], cause: &str| {
@@ -267,7 +267,7 @@ fn a_failed_condition_on_a_strong_key_names_its_cause() {
 }
 
 #[test]
-fn buckets_are_made_changed_and_dropped() {
+fn bucket_can_be_created_changed_and_dropped() {
     let dev = DevCluster::shared();
     let make = [
         "bucket",
@@ -313,7 +313,7 @@ fn buckets_are_made_changed_and_dropped() {
 /// Two clients create the same bucket through different nodes. One succeeds, the other gets an
 /// error.
 #[test]
-fn two_who_make_one_bucket_do_not_both_make_it() {
+fn concurrent_bucket_creation_succeeds_once() {
     let dev = DevCluster::start();
     for name in ["a", "b", "c"] {
         let make = |node, n| {
@@ -343,7 +343,7 @@ fn two_who_make_one_bucket_do_not_both_make_it() {
 }
 
 #[test]
-fn with_two_of_three_nodes_down_nothing_is_pretended() {
+fn quorum_requests_fail_with_two_of_three_nodes_down() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("kill", 2);
@@ -384,7 +384,7 @@ fn with_two_of_three_nodes_down_nothing_is_pretended() {
 }
 
 #[test]
-fn the_cluster_shows_itself() {
+fn status_ring_show_and_explain_return_expected_json() {
     let dev = DevCluster::start();
     dev.wait_until_settled();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
@@ -437,7 +437,7 @@ fn the_cluster_shows_itself() {
 }
 
 #[test]
-fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
+fn dev_start_is_idempotent_and_keeps_data() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let pid = fs::read_to_string(dev.path("node1/node.pid")).unwrap();
@@ -453,7 +453,7 @@ fn dev_goes_on_with_its_data_and_starts_nothing_twice() {
 }
 
 #[test]
-fn a_file_is_imported_exported_and_typed_line_by_line() {
+fn import_export_and_shell_process_each_line() {
     // Bursts of requests would delay the other tests on the shared cluster.
     let dev = DevCluster::with_nodes(1);
     let line = |n: usize| format!("{{\"id\":\"k{n}\",\"text\":\"«{n}»\"}}\n");
@@ -520,7 +520,7 @@ fn a_file_is_imported_exported_and_typed_line_by_line() {
 }
 
 #[test]
-fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
+fn get_wait_wakes_on_write_delete_and_expiry() {
     let dev = DevCluster::shared_with_bucket("awaited");
     dev.fails(4, "unknown_outcome", &words("get awaited k --wait 100ms"));
     let mut wait = words("get awaited k --wait 2m");

@@ -18,7 +18,7 @@ use quorate_harness::{
 };
 
 #[test]
-fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
+fn acked_writes_survive_killing_each_node_in_turn() {
     check_durability(|dev| {
         for number in [1, 2, 3, 1, 2, 3] {
             dev.node("kill", number);
@@ -29,7 +29,7 @@ fn acknowledged_writes_survive_the_killing_of_each_node_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
+async fn concurrent_writes_stay_siblings_until_merged() {
     let dev = DevCluster::shared_with_bucket("merged");
     let one = dev.pinned_client(1).await;
     let two = dev.pinned_client(2).await;
@@ -59,7 +59,7 @@ async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
+async fn client_reconnects_after_node_restart() {
     let dev = DevCluster::start();
     let client = dev.pinned_client(1).await;
     client.put("default", "k", "before").send().await.unwrap();
@@ -72,7 +72,7 @@ async fn a_client_goes_on_at_once_when_its_node_was_killed_and_started_again() {
 }
 
 #[test]
-fn a_node_that_was_away_is_brought_up_to_date_although_nobody_reads() {
+fn anti_entropy_updates_restarted_node_without_reads() {
     const KEYS: u64 = 200;
     let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -45,7 +45,7 @@ fn assert_noperm(redis: &mut RedisClient, command: &str) {
 }
 
 #[test]
-fn a_scoped_user_learns_nothing_of_other_buckets_and_loses_what_is_taken_away() {
+fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     let dev = DevCluster::with_nodes(1);
     let mut admin = RedisClient::open_ready(&dev, 1);
     for database in [2, 1, 0] {

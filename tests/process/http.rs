@@ -30,7 +30,7 @@ fn values(response: &HttpResponse) -> Vec<String> {
 }
 
 #[test]
-fn data_goes_round_with_siblings_and_contexts() {
+fn put_get_and_delete_round_trip_with_siblings_and_contexts() {
     let dev = DevCluster::shared_with_bucket("round");
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
@@ -111,7 +111,7 @@ fn data_goes_round_with_siblings_and_contexts() {
 }
 
 #[test]
-fn a_key_that_is_not_text_is_listed_read_and_deleted() {
+fn binary_key_can_be_listed_read_and_deleted() {
     let dev = DevCluster::shared_with_bucket("escaped");
     let web = HttpClient::new(&dev, 1);
     for key in ["%ff%fe", "%ff+", "%c3%bf"] {
@@ -133,7 +133,7 @@ fn a_key_that_is_not_text_is_listed_read_and_deleted() {
 }
 
 #[test]
-fn clients_get_the_form_they_want_and_hear_of_siblings() {
+fn accept_header_selects_format_and_sibling_count_is_reported() {
     let dev = DevCluster::shared_with_bucket("forms");
     let web = HttpClient::new(&dev, 1);
     let first = web.put("/kv/forms/k", b"{}", &[]);
@@ -160,7 +160,7 @@ fn clients_get_the_form_they_want_and_hear_of_siblings() {
 }
 
 #[test]
-fn a_named_operation_is_applied_once() {
+fn put_with_same_op_id_is_applied_once() {
     let dev = DevCluster::shared_with_bucket("named");
     let web = HttpClient::new(&dev, 1);
     let id = "000102030405060708090a0b0c0d0e0f";
@@ -180,7 +180,7 @@ fn a_named_operation_is_applied_once() {
 }
 
 #[test]
-fn tokens_say_who_may_do_what() {
+fn bearer_token_role_limits_allowed_requests() {
     let dev = DevCluster::shared_with_bucket("tokens");
     let with = |args: &[&str]| {
         let ca = ["tls", "token", "--ca", "quorate-dev/ca"];
@@ -232,7 +232,7 @@ fn tokens_say_who_may_do_what() {
 }
 
 #[test]
-fn another_name_for_this_host_gets_health_and_metrics_alone() {
+fn unknown_host_header_gets_only_health_and_metrics() {
     let dev = DevCluster::shared();
     let web = HttpClient::new(&dev, 1);
     for (path, expected) in [
@@ -260,7 +260,7 @@ fn another_name_for_this_host_gets_health_and_metrics_alone() {
 }
 
 #[test]
-fn what_cannot_work_is_told_so() {
+fn invalid_requests_return_4xx() {
     let dev = DevCluster::shared_with_bucket("errors");
     let web = HttpClient::new(&dev, 1);
     let long = format!("/kv/errors/{}", "k".repeat(4_097));
@@ -326,7 +326,7 @@ fn what_cannot_work_is_told_so() {
 }
 
 #[test]
-fn a_kill_is_seen_in_events_status_health_and_metrics() {
+fn node_kill_appears_in_events_status_and_metrics() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     web.put("/kv/default/k", b"v", &[]);
@@ -388,7 +388,7 @@ fn a_kill_is_seen_in_events_status_health_and_metrics() {
 }
 
 #[test]
-fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
+fn dashboard_is_embedded_and_has_strict_csp() {
     let dev = DevCluster::shared();
     let web = HttpClient::new(&dev, 1).without_token();
     let page = web.get("/", &[]);
@@ -405,7 +405,7 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
 }
 
 #[test]
-fn each_operation_of_a_batch_has_its_own_outcome() {
+fn batch_returns_status_per_operation() {
     // Bursts of requests would delay the other tests on the shared cluster.
     let dev = DevCluster::with_nodes(1);
     let web = HttpClient::new(&dev, 1);
@@ -469,7 +469,7 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
 }
 
 #[test]
-fn a_token_is_revoked_and_certificates_are_read_again_at_sighup() {
+fn sighup_reloads_revoked_tokens_and_ignores_invalid_config() {
     let dev = DevCluster::start();
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
     let token = &made.json["token"];

@@ -9,7 +9,7 @@ use quorate_harness::{
 use serde_json::{Value, json};
 
 #[test]
-fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
+fn oversized_batch_response_omits_values_but_reports_status() {
     let dev = DevCluster::shared_with_bucket("full-batch");
     let web = HttpClient::new(&dev, 1);
     // JSON writes each of these bytes as six.
@@ -26,7 +26,7 @@ fn a_write_in_a_full_batch_reports_its_outcome_without_values_or_a_context() {
 }
 
 #[test]
-fn an_export_has_the_conflicts_that_other_responses_omit() {
+fn export_includes_conflicts_omitted_from_other_responses() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create long-paths --mode document"));
     let web = HttpClient::new(&dev, 1);
@@ -50,7 +50,7 @@ fn an_export_has_the_conflicts_that_other_responses_omit() {
 }
 
 #[test]
-fn redis_follows_a_recreated_bucket_and_reads_no_bucket_id_into_a_channel() {
+fn redis_follows_recreated_bucket_and_treats_at_sign_literally() {
     let dev = DevCluster::with_nodes(1);
     let mut admin = RedisClient::open_ready(&dev, 1);
     assert_eq!(admin.call("SET k v"), "+OK");
@@ -81,7 +81,7 @@ fn redis_follows_a_recreated_bucket_and_reads_no_bucket_id_into_a_channel() {
 }
 
 #[test]
-fn a_rollback_warns_about_an_unreachable_node() {
+fn bucket_rollback_warns_about_unreachable_node() {
     let dev = DevCluster::start();
     let swap = dev.run_with_stdin(&words("import default - --swap --format tsv"), b"k\tv\n");
     assert!(swap.status.success(), "{swap:?}");
@@ -99,7 +99,7 @@ fn a_rollback_warns_about_an_unreachable_node() {
 }
 
 #[test]
-fn a_rejected_patch_of_a_strong_key_names_its_limit() {
+fn rejected_strong_patch_names_exceeded_limit() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create named-limits --mode strong"));
     let fields = |count| {

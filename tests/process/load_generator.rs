@@ -6,7 +6,7 @@ use quorate_harness::{DevCluster, Ports, words};
 use serde_json::Value;
 
 #[test]
-fn a_second_of_load_loses_nothing() {
+fn short_bench_run_verifies_and_writes_report() {
     let dev = DevCluster::start();
     let load = "run --workload a --clients 8 --records 50 --warm-up 1s --duration 1s --verify \
                 --report out.html";
@@ -39,7 +39,7 @@ fn a_second_of_load_loses_nothing() {
 }
 
 #[test]
-fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
+fn bench_measures_http_and_redis_without_leaking_token() {
     let dev = DevCluster::start();
     let token = dev.token();
     let ports = |port: fn(&Ports, u16) -> SocketAddr| {
@@ -83,7 +83,7 @@ fn the_http_and_redis_ports_are_measured_and_no_report_has_their_token() {
 }
 
 #[test]
-fn two_runs_are_compared() {
+fn bench_compare_reads_two_reports() {
     let dev = DevCluster::shared();
     for (name, workload) in [("a.json", "get"), ("b.json", "put")] {
         let load = format!("run --workload {workload} --clients 4 --records 20 --duration 1s");
@@ -99,7 +99,7 @@ fn two_runs_are_compared() {
 }
 
 #[test]
-fn without_a_cluster_it_says_what_to_do() {
+fn bench_without_cluster_suggests_quorate_dev() {
     let output = DevCluster::unstarted().bench(&["run", "--workload", "put"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("quorate dev"));

@@ -55,7 +55,7 @@ fn deb_metadata() -> toml::Table {
 }
 
 #[test]
-fn the_unit_starts_what_the_package_installs() {
+fn systemd_unit_starts_packaged_binary() {
     let unit = unit_directives();
     let words: Vec<&str> = unit["ExecStart"].split(' ').collect();
     let [binary, command, ..] = words[..] else {
@@ -85,7 +85,7 @@ fn the_unit_starts_what_the_package_installs() {
 }
 
 #[test]
-fn data_users_and_ports_are_the_same_everywhere() {
+fn packaging_files_agree_on_data_dir_user_and_ports() {
     let unit = unit_directives();
     let user = unit["User"];
     assert_eq!(unit["Group"], user);
@@ -115,7 +115,7 @@ fn data_users_and_ports_are_the_same_everywhere() {
 }
 
 #[test]
-fn the_configuration_in_the_chapter_works() {
+fn deployment_doc_config_is_valid() {
     let text = DEPLOY_DOC.split("```toml\n").nth(1).unwrap();
     let text = text.split("```").next().unwrap();
     let config = NodeConfig::parse(text, Path::new("/etc/quorate")).unwrap();
@@ -132,7 +132,7 @@ fn the_configuration_in_the_chapter_works() {
 }
 
 #[test]
-fn the_container_builds_and_starts_what_there_is() {
+fn containerfile_uses_valid_options_and_paths() {
     let line = |start: &str| {
         let line = CONTAINERFILE.lines().find(|line| line.starts_with(start));
         line.unwrap_or_else(|| panic!("there is no {start}"))
@@ -147,7 +147,7 @@ fn the_container_builds_and_starts_what_there_is() {
 }
 
 #[test]
-fn the_composition_starts_this_release() {
+fn compose_file_uses_current_version() {
     let image = format!("image: quorate:{}\n", env!("CARGO_PKG_VERSION"));
     assert!(COMPOSE.contains(&image), "{image}");
     let node = NodeConfig::parse(COMPOSE_NODE, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
@@ -160,13 +160,13 @@ fn the_composition_starts_this_release() {
 }
 
 #[test]
-fn the_chart_installs_this_release() {
+fn helm_chart_uses_current_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(HELM_CHART.contains(&format!("version: {version}\nappVersion: \"{version}\"\n")));
 }
 
 #[test]
-fn the_chapter_on_releases_has_every_format_and_this_version() {
+fn release_notes_list_current_release_and_format_versions() {
     let version = env!("CARGO_PKG_VERSION");
     let version = if version.ends_with("-dev") {
         "Unreleased"
@@ -191,7 +191,7 @@ fn the_chapter_on_releases_has_every_format_and_this_version() {
 }
 
 #[test]
-fn the_package_takes_files_that_exist() {
+fn debian_package_assets_exist() {
     let deb = deb_metadata();
     let home = quorate_harness::workspace().join("node");
     for asset in deb["assets"].as_array().unwrap() {

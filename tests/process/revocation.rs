@@ -109,7 +109,7 @@ fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
 }
 
 #[test]
-fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
+fn revoked_or_expired_token_ends_open_requests_and_streams() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k v"));
@@ -159,7 +159,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
 }
 
 #[test]
-fn refusals_neither_flood_nor_forge_the_audit_log() {
+fn rejected_requests_cannot_flood_or_forge_audit_log() {
     let dev = DevCluster::with_nodes(1);
     let admin = HttpClient::new(&dev, 1);
     let [writer, _] = token(&dev, "--name shop");

@@ -90,7 +90,7 @@ fn http_get(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> S
 }
 
 #[tokio::test]
-async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
+async fn put_is_readable_from_all_three_nodes() {
     let cluster = EmbeddedCluster::new(3);
     let nodes: Vec<_> = (0..3).map(|node| cluster.start(node)).collect();
     let mut clients = Vec::new();
@@ -120,7 +120,7 @@ async fn three_nodes_store_a_value_and_any_of_them_returns_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_over() {
+async fn draining_node_is_not_ready_but_serves_during_grace_period() {
     let cluster = EmbeddedCluster::new(1);
     let mut config = cluster.config(0);
     config.drain_grace.0 = std::time::Duration::from_hours(1);
@@ -153,7 +153,7 @@ async fn a_node_that_drains_is_not_ready_and_serves_until_its_grace_period_is_ov
 }
 
 #[tokio::test]
-async fn a_stopped_node_remembers_and_knows_its_ring() {
+async fn restart_keeps_data_and_rejects_other_cluster_id() {
     let cluster = EmbeddedCluster::new(1);
     let node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
@@ -183,7 +183,7 @@ async fn a_stopped_node_remembers_and_knows_its_ring() {
 }
 
 #[tokio::test]
-async fn a_port_or_a_directory_in_use_is_refused() {
+async fn startup_fails_if_port_or_data_dir_is_in_use() {
     let cluster = EmbeddedCluster::new(2);
     let _first = cluster.start(0);
     cluster.client(0, Role::Read).await;
@@ -201,7 +201,7 @@ async fn a_port_or_a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn open_keys_and_other_nodes_certificates_are_refused() {
+fn startup_rejects_world_readable_keys_and_wrong_certificate() {
     let cluster = EmbeddedCluster::new(2);
     for key in ["node.key", "cluster.key"] {
         let path = cluster.node_dir(0).join(key);
@@ -225,7 +225,7 @@ fn open_keys_and_other_nodes_certificates_are_refused() {
 }
 
 #[tokio::test]
-async fn roles_and_rings_decide_who_may_come_in() {
+async fn connections_require_matching_role_and_ring_membership() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut reader = cluster.client(0, Role::Read).await;
@@ -251,7 +251,7 @@ async fn roles_and_rings_decide_who_may_come_in() {
 }
 
 #[tokio::test]
-async fn garbage_ends_its_connection_and_nothing_else() {
+async fn malformed_frame_closes_only_its_connection() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut witness = cluster.client(0, Role::Read).await;
@@ -296,7 +296,7 @@ async fn garbage_ends_its_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_large_batch_is_answered_in_order_even_if_a_bucket_name_is_too_long() {
+async fn large_batch_responds_in_order_despite_overlong_bucket_name() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
@@ -332,7 +332,7 @@ fn spawn_node(cluster: &EmbeddedCluster, node: usize) -> Child {
 /// No input makes an assertion fail. So this test runs itself in a second process, which serves as a node,
 /// and fails an assertion in a task when its standard input ends.
 #[tokio::test]
-async fn a_failed_assertion_stops_the_process_and_is_logged() {
+async fn failed_assertion_aborts_process_and_is_logged() {
     const CONFIG_ENV_VAR: &str = "CONFIG_OF_FAILING_NODE";
     const SIGABRT: i32 = 6;
     if let Some(path) = env::var_os(CONFIG_ENV_VAR) {
@@ -346,7 +346,7 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
     }
     let cluster = EmbeddedCluster::new(1);
     let node = Command::new(env::current_exe().unwrap())
-        .arg("a_failed_assertion_stops_the_process_and_is_logged")
+        .arg("failed_assertion_aborts_process_and_is_logged")
         .env(CONFIG_ENV_VAR, cluster.config_path(0))
         .env("QUORATE_LOG", "off")
         .current_dir(cluster.node_dir(0))
@@ -379,7 +379,7 @@ async fn a_failed_assertion_stops_the_process_and_is_logged() {
 }
 
 #[tokio::test]
-async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
+async fn restarted_node_sends_stateless_reset_to_old_connection() {
     let cluster = EmbeddedCluster::new(1);
     let mut first = spawn_node(&cluster, 0);
     let mut client = cluster.client(0, Role::Read).await;
@@ -397,7 +397,7 @@ async fn a_client_hears_of_a_kill_and_restart_from_the_new_process() {
 }
 
 #[tokio::test]
-async fn a_second_process_on_a_directory_exits_with_an_error() {
+async fn second_process_on_same_data_dir_exits_with_error() {
     let cluster = EmbeddedCluster::new(1);
     let mut first = spawn_node(&cluster, 0);
     cluster.client(0, Role::Read).await;
@@ -408,7 +408,7 @@ async fn a_second_process_on_a_directory_exits_with_an_error() {
 
 #[cfg(not(feature = "otlp"))]
 #[test]
-fn without_the_feature_a_node_that_should_export_traces_does_not_start() {
+fn exporting_traces_without_otlp_feature_fails_startup() {
     let dev = quorate_harness::DevCluster::idle();
     let mut up = dev.dev_command(&["--detach", "--nodes", "1"]);
     up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");

@@ -61,7 +61,7 @@ fn revoked_users(cluster: &TestCluster, node: usize) -> Vec<String> {
 }
 
 #[test]
-fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
+fn revocation_reports_unconfirmed_nodes_and_reaches_them_later() {
     let mut cluster = with_long_timeouts(590, 0);
     cluster.world.crash(3, None);
     cluster.world.isolate(4);
@@ -87,7 +87,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
+fn concurrent_revocations_apply_during_each_ring_change_phase() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
         let mut cluster = with_long_timeouts(seed, 1);
         let (written, _) = cluster.put(0, 0, None);
@@ -112,7 +112,7 @@ fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
 
 /// The survivor has voted for the second revocation, and has not heard that it was chosen.
 #[test]
-fn a_forced_commit_keeps_the_revocations() {
+fn forced_commit_keeps_revocations() {
     let mut cluster = with_long_timeouts(597, 0);
     cluster.wait(20_000);
     revoke(&mut cluster, 0, "ann").unwrap();
@@ -143,7 +143,7 @@ fn has_voted_to_revoke(cluster: &TestCluster, node: usize, user: &[u8]) -> bool 
 }
 
 #[test]
-fn grants_are_bounded_and_leave_room_for_revocations() {
+fn grant_limit_does_not_block_revocations() {
     let grant = |user: usize, patterns| AccessChange::Grant {
         user: user.to_string(),
         grant: Grant {

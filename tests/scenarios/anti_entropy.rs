@@ -59,7 +59,7 @@ fn transferred_keys(cluster: &TestCluster) -> u64 {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn one_side_of_a_partition_wrote_a_thousand_keys() {
+fn anti_entropy_repairs_writes_missed_in_network_partition() {
     let mut cluster = cluster_with_1000_keys(21);
     let away = cluster.owner(KEY, 2);
     cluster.world.isolate(away);
@@ -81,7 +81,7 @@ fn one_side_of_a_partition_wrote_a_thousand_keys() {
 }
 
 #[test]
-fn an_old_partition_copied_back_is_brought_up_to_date() {
+fn anti_entropy_repairs_rolled_back_records() {
     let mut cluster = cluster_with_1000_keys(22);
     for key in 0..50 {
         let node = cluster.owner(key, 0);
@@ -108,7 +108,7 @@ fn an_old_partition_copied_back_is_brought_up_to_date() {
 }
 
 #[test]
-fn silently_lost_records_come_back() {
+fn anti_entropy_restores_silently_lost_records() {
     let mut cluster = cluster_with_1000_keys(23);
     for key in 0..50 {
         let node = cluster.owner(key, 0);
@@ -131,7 +131,7 @@ fn silently_lost_records_come_back() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_rotten_record_is_repaired_without_being_read() {
+fn corrupt_record_is_repaired_without_client_read() {
     for seed in 0..6 {
         let mut cluster = cluster_with_1000_keys(30 + seed);
         let a = cluster.owner(KEY, 0);
@@ -146,7 +146,7 @@ fn a_rotten_record_is_repaired_without_being_read() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn replicas_that_agree_send_each_other_no_key() {
+fn converged_replicas_exchange_no_keys() {
     let mut cluster = cluster_with_1000_keys(24);
     for key in 0..300 {
         let node = cluster.owner(key, 0);
@@ -174,7 +174,7 @@ fn replicas_that_agree_send_each_other_no_key() {
 
 /// No read or comparison reaches a former owner, so only its audit can notice that the record is gone.
 #[test]
-fn the_audit_corrects_the_tree_of_a_former_owner_that_lost_a_record() {
+fn scrub_corrects_merkle_tree_of_former_owner() {
     let mut options = Options::fault_free(923);
     options.anti_entropy.audit_pause = Duration::from_secs(40);
     let mut cluster = TestCluster::with_options(options);

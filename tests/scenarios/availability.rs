@@ -23,7 +23,7 @@ fn owners(cluster: &TestCluster) -> [usize; 3] {
 /// A replica with little disk space coordinates no put. Another replica does, whichever node the client
 /// asks.
 #[test]
-fn a_write_goes_to_a_replica_that_has_space() {
+fn write_is_coordinated_by_replica_with_disk_space() {
     let mut cluster = new_cluster(500, 5, false);
     let owners = owners(&cluster);
     let mut seen: Option<ReadContext> = None;
@@ -44,7 +44,7 @@ fn a_write_goes_to_a_replica_that_has_space() {
 /// All replicas of a key die at the same moment, and the failure detector has not noticed yet.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
+fn sloppy_write_succeeds_right_after_all_replicas_crash() {
     for (seed, nodes) in [(510, 5), (511, 6), (512, 7)] {
         for (position, gateway) in (0..nodes - 3).enumerate() {
             let mut cluster = new_cluster(seed, nodes, true);
@@ -71,7 +71,7 @@ fn a_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
 
 /// All replicas of a key die at once, and the client sends the same write through each remaining node.
 #[test]
-fn a_repeated_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
+fn retried_sloppy_write_succeeds_right_after_all_replicas_crash() {
     let mut cluster = new_cluster(513, 5, true);
     let owners = owners(&cluster);
     for node in owners {
@@ -92,7 +92,7 @@ fn a_repeated_sloppy_write_is_taken_as_soon_as_all_replicas_are_dead() {
 /// Two of three replicas die at the same moment. The third answers a read with r = 1, without delay
 /// if it coordinates the read itself.
 #[test]
-fn a_read_of_one_is_answered_by_the_last_replica() {
+fn read_with_r_1_succeeds_on_last_live_replica() {
     for nodes in [3, 5] {
         for last in 0..3 {
             let mut cluster = new_cluster(520, nodes, false);

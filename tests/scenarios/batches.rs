@@ -42,7 +42,7 @@ fn send_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<R
 }
 
 #[test]
-fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
+fn batch_shares_frames_and_conflict_fails_only_its_key() {
     let (mut cluster, puts) = cluster_and_puts(1);
     cluster.put(1, 7, None);
     cluster.wait(100);
@@ -57,7 +57,7 @@ fn a_batch_takes_few_frames_and_one_conflict_fails_no_other_key() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
+fn batch_retry_after_coordinator_crash_applies_each_key_once() {
     for ms in 1..5 {
         let (mut cluster, puts) = cluster_and_puts(ms);
         start_batch(&mut cluster, 0, &puts);
@@ -73,7 +73,7 @@ fn a_batch_that_is_repeated_after_its_coordinator_died_applies_each_key_once() {
 }
 
 #[test]
-fn a_key_that_was_just_found_absent_is_written_without_another_read() {
+fn put_after_read_of_absent_key_skips_disk_read() {
     let (mut cluster, _) = cluster_and_puts(2);
     assert_eq!(cluster.get(0, 0, 3).ops(), []);
     (0..3).for_each(|node| cluster.world.hang_reads(node));
@@ -84,7 +84,7 @@ fn a_key_that_was_just_found_absent_is_written_without_another_read() {
 }
 
 #[test]
-fn a_page_whose_coordinator_dies_is_completed_by_single_puts_that_apply_each_key_once() {
+fn single_put_retries_after_bulk_write_crash_apply_each_key_once() {
     for ms in [2, 4, 50] {
         let (mut cluster, puts) = cluster_and_puts(ms);
         let world = &mut cluster.world;

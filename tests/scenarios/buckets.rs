@@ -61,7 +61,7 @@ fn show_bucket(cluster: &mut TestCluster, node: usize, name: &str) -> BucketResu
 /// One succeeds, and the other learns that the bucket exists.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
+fn concurrent_bucket_creation_gives_one_conflict() {
     for seed in 0..6 {
         let mut cluster = with_long_timeouts(370 + seed, 0);
         let pending = [(0, 1), (3, 3)].map(|(node, n)| cluster.start_bucket(node, create("b", n)));
@@ -92,7 +92,7 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
 /// In a partition, only the majority can create a bucket. The
 /// minority learns of it afterwards.
 #[test]
-fn a_bucket_is_made_by_the_side_with_the_majority_only() {
+fn bucket_creation_needs_majority() {
     let mut cluster = with_long_timeouts(376, 0);
     for (minority, majority) in [3, 4]
         .iter()
@@ -157,7 +157,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 /// The new bucket has more replicas than any other, so the change gets further transfers.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_bucket_is_made_and_used_while_data_moves_but_a_change_of_quorums_waits() {
+fn ring_change_allows_bucket_creation_but_not_quorum_change() {
     let mut cluster = with_long_timeouts(378, 1);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster.world.isolate(5);
@@ -219,7 +219,7 @@ fn change_buckets_while_moving(cluster: &mut TestCluster) {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_stalled() {
+fn stalled_ring_change_allows_bucket_drop_and_limit_change() {
     for n in [3, 5] {
         let mut cluster = with_long_timeouts(379, 1);
         cluster.fill_bucket(0, "junk", 2, 20);
@@ -254,7 +254,7 @@ fn buckets_are_dropped_and_limited_while_a_join_or_a_change_of_replication_is_st
 /// damage.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
+fn dropped_bucket_is_purged_from_node_that_was_down() {
     for seed in 380..384 {
         let mut cluster = with_long_timeouts(seed, 0);
         let records = |cluster: &TestCluster| {
@@ -279,7 +279,7 @@ fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
 /// A full disk delays the deletion. Once the ring has settled, the operator may switch the node off.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_node_that_leaves_is_not_empty_before_it_has_deleted_a_dropped_bucket() {
+fn leave_finishes_only_after_dropped_bucket_is_purged() {
     let mut cluster = with_long_timeouts(384, 0);
     let records = |cluster: &TestCluster| {
         cluster.world.processes[4]

@@ -143,7 +143,7 @@ fn cut_last_node(cluster: &mut TestCluster, cut: bool) {
 }
 
 #[test]
-fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
+fn bulk_load_is_hidden_until_swap_and_rolls_back_once() {
     let cluster = &mut with_old_generation(6_100, 0, 3);
     let context = get(cluster, 0, "b", "a").unwrap().context;
     let bulk_load = begin_bulk_load(cluster, "new");
@@ -179,7 +179,7 @@ fn a_load_is_hidden_until_its_swap_and_a_rollback_goes_back_once() {
 }
 
 #[test]
-fn a_listing_goes_on_in_the_contents_in_which_it_began() {
+fn listing_continues_in_old_bucket_generation_after_swap() {
     let cluster = &mut with_old_generation(6_101, 0, 3);
     let first = list(cluster, Bytes::new(), 2);
     let empty = begin_bulk_load(cluster, "empty");
@@ -189,7 +189,7 @@ fn a_listing_goes_on_in_the_contents_in_which_it_began() {
 }
 
 #[test]
-fn a_write_behind_a_partition_outlives_two_swaps() {
+fn partitioned_write_to_old_generation_survives_two_swaps() {
     let mut cluster = with_old_generation(6_102, 0, 5);
     cut_last_node(&mut cluster, true);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
@@ -211,7 +211,7 @@ fn a_write_behind_a_partition_outlives_two_swaps() {
 }
 
 #[test]
-fn a_load_reaches_every_read_quorum() {
+fn bulk_load_writes_must_reach_every_read_quorum() {
     let cluster = &mut with_old_generation(6_103, 0, 5);
     let options = BucketOptions {
         r: Some(1),
@@ -232,7 +232,7 @@ fn put_guarded(cluster: &mut TestCluster, bucket: &str, guard: WriteGuard) -> Re
 }
 
 #[test]
-fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
+fn write_with_stale_bulk_load_ticket_or_bucket_id_is_rejected() {
     let cluster = &mut with_old_generation(6_120, 0, 3);
     let show = cluster.start_bucket(0, BucketRequest::Show { name: "b".into() });
     let old = WriteGuard::BucketId(cluster.await_bucket(show).unwrap().id.unwrap());
@@ -259,7 +259,7 @@ fn a_write_with_an_outdated_ticket_or_bucket_id_is_rejected() {
 }
 
 #[test]
-fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
+fn overlapping_bulk_loads_get_distinct_tickets() {
     let cluster = &mut with_old_generation(6_121, 0, 3);
     let begin = BucketChange::BulkLoad(BulkLoadChange::Begin {
         source: "one".into(),
@@ -280,7 +280,7 @@ fn overlapping_loads_get_different_tickets_and_report_no_late_writes() {
 }
 
 #[test]
-fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
+fn bulk_load_resumes_only_same_source_and_swaps_only_latest() {
     let cluster = &mut with_old_generation(6_104, 0, 3);
     let [first, again, other] = ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
     assert_eq!(first.contents, again.contents);
@@ -298,7 +298,7 @@ fn only_the_same_source_resumes_a_load_and_only_the_last_owner_swaps() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
+fn abandoned_bulk_load_expires_and_unblocks_writes() {
     let mut cluster = with_old_generation(6_105, 0, 3);
     let bulk_load = begin_bulk_load(&mut cluster, "new");
     fill_bulk_load(&mut cluster, &bulk_load, "new").unwrap();
@@ -313,7 +313,7 @@ fn an_abandoned_load_lets_writers_in_and_leaves_nothing() {
 }
 
 #[test]
-fn hidden_contents_move_with_the_ring() {
+fn hidden_bucket_generations_move_with_ring_change() {
     let mut cluster = with_old_generation(6_106, 2, 1);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let bulk_load = begin_bulk_load(&mut cluster, "second");
@@ -331,7 +331,7 @@ fn hidden_contents_move_with_the_ring() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
+fn bulk_load_can_end_during_stalled_ring_change() {
     for end in ["abandon", "cancel", "swap"] {
         let mut cluster = with_old_generation(6_107, 1, 3);
         let bulk_load = begin_bulk_load(&mut cluster, "new");
@@ -363,7 +363,7 @@ fn a_load_ends_and_lets_writers_in_while_a_ring_change_is_stuck() {
 }
 
 #[test]
-fn an_abandoned_load_gives_its_space_back_after_all_nodes_have_crashed() {
+fn abandoned_bulk_load_frees_space_after_cluster_crash() {
     let records = |cluster: &TestCluster| -> usize {
         let disks = cluster.world.processes.iter().map(|process| &process.disk);
         disks.map(|disk| disk.keys(Table::Objects).len()).sum()

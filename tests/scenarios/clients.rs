@@ -8,7 +8,7 @@ const KEY: u32 = 0;
 
 /// A context is valid only unchanged, and only for its key.
 #[test]
-fn a_forged_context_deletes_nothing() {
+fn forged_context_is_rejected() {
     let mut cluster = TestCluster::new(50);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -34,7 +34,7 @@ fn a_forged_context_deletes_nothing() {
 
 /// Above the limit, a bucket accepts only writes that reduce the number of siblings.
 #[test]
-fn too_many_siblings_refuse_only_those_who_add_one() {
+fn sibling_limit_rejects_only_writes_that_add_siblings() {
     let mut cluster = TestCluster::new(43);
     let a = cluster.owner(KEY, 0);
     let mut written: Vec<OpIndex> = Vec::new();
@@ -57,7 +57,7 @@ fn too_many_siblings_refuse_only_those_who_add_one() {
 
 /// A request that is refused for overload was not applied.
 #[test]
-fn overload_is_refused_before_anything_happens() {
+fn write_rejected_as_overloaded_is_not_applied() {
     let mut options = Options::fault_free(46);
     options.limits.requests_max = 2;
     options.workload.retry = 0;
@@ -89,7 +89,7 @@ fn overload_is_refused_before_anything_happens() {
 /// A write with a timeout of zero gets an answer, which says "not applied" only if
 /// that is true.
 #[test]
-fn a_request_without_time_is_answered() {
+fn zero_timeout_write_reports_correct_outcome() {
     let mut options = Options::fault_free(47);
     options.workload.timeout = std::time::Duration::ZERO;
     let mut cluster = TestCluster::with_options(options);
@@ -107,7 +107,7 @@ fn a_request_without_time_is_answered() {
 /// that has read it deletes it. When the first node continues, the value stays deleted.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_write_that_a_node_comes_to_late_does_not_bring_back_what_was_deleted() {
+fn delayed_write_on_paused_node_does_not_undo_delete() {
     for lww in [false, true] {
         let mut options = Options::fault_free(51);
         options.lww = lww;

@@ -18,7 +18,7 @@ fn lww_cluster(seed: u64) -> TestCluster {
 /// A node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
 /// its writes would win for an hour. A node whose clock is behind must not lose its own writes.
 #[test]
-fn doomed_future_timestamp() {
+fn lww_order_ignores_one_skewed_clock() {
     for (seed, wrong) in [(60, HOUR_MS), (61, -HOUR_MS), (62, 24 * HOUR_MS)] {
         let mut cluster = lww_cluster(seed);
         let a = cluster.owner(KEY, 0);
@@ -41,7 +41,7 @@ fn doomed_future_timestamp() {
 /// are right again, only the keys written meanwhile keep such timestamps. They can be read and written as
 /// before, also without a context. Other keys get correct timestamps, also after a restart.
 #[test]
-fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
+fn temporary_clock_jump_affects_only_keys_written_during_it() {
     let mut cluster = lww_cluster(63);
     cluster.world.set_clocks(24 * HOUR_MS);
     cluster.wait(10_000);
@@ -85,7 +85,7 @@ fn a_day_ahead_for_a_moment_stays_with_the_keys_written_in_it() {
 /// A node that has not compared its clock with others yet, for example because it started alone,
 /// refuses writes that need a last-write-wins timestamp.
 #[test]
-fn a_clock_compared_with_nobody_stamps_nothing() {
+fn lww_write_is_rejected_until_clock_is_compared_with_peers() {
     let mut cluster = lww_cluster(64);
     let a = cluster.owner(KEY, 0);
     cluster.put(a, KEY, None);
@@ -104,7 +104,7 @@ fn a_clock_compared_with_nobody_stamps_nothing() {
 /// not bring back older values, whether or not the other replicas have removed the expired value.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn what_an_expired_value_replaced_does_not_come_back() {
+fn expiry_does_not_resurrect_overwritten_value() {
     for (seed, away_ms) in [(350, 2_000), (351, 60_000)] {
         let mut options = Options::fault_free(seed);
         // Makes the expiry oracle check the disks at the end.
@@ -132,7 +132,7 @@ fn what_an_expired_value_replaced_does_not_come_back() {
 
 /// The node may issue timestamps only after it has stored a bound for them.
 #[test]
-fn the_first_write_after_a_start_waits_for_the_lease_of_timestamps() {
+fn first_write_after_restart_waits_for_timestamp_lease() {
     let mut cluster = lww_cluster(70);
     let a = cluster.owner(KEY, 0);
     cluster.world.crash(a, None);
@@ -147,7 +147,7 @@ fn the_first_write_after_a_start_waits_for_the_lease_of_timestamps() {
 
 /// The client may have given up on the delayed write, and written again through another node.
 #[test]
-fn a_write_that_waits_long_for_the_lease_does_not_overtake_a_later_one() {
+fn write_delayed_by_timestamp_lease_loses_to_later_write() {
     let mut options = Options::fault_free(71);
     options.lww = true;
     options.sloppy = true;

@@ -58,7 +58,7 @@ fn first_page(cluster: &mut TestCluster, reverse: bool, limit: u32) -> (QueryRep
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
+fn query_reads_only_limit_rows_per_owner_in_both_directions() {
     let mut cluster = with_collection(Options::fault_free(1));
     let items = items_by_sort_key(&cluster);
     for (reverse, first) in [(false, items[0]), (true, items[items.len() - 1])] {
@@ -72,7 +72,7 @@ fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
+fn query_skips_deletes_missed_by_one_owner() {
     let mut cluster = with_collection(Options::fault_free(2));
     let items = items_by_sort_key(&cluster);
     let behind = cluster.owner(0, 0);
@@ -102,7 +102,7 @@ fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
+fn query_includes_items_missing_on_one_owner() {
     let mut cluster = with_collection(Options::fault_free(5));
     let items = items_by_sort_key(&cluster);
     let behind = cluster.owner(0, 0);
@@ -136,7 +136,7 @@ fn with_drained_queue(mut options: Options) -> TestCluster {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_waiter_for_a_prefix_is_woken_by_its_item() {
+fn prefix_waiter_wakes_on_matching_item() {
     let mut cluster = with_collection(Options::fault_free(5));
     let item = items_by_sort_key(&cluster)[7];
     let owner = cluster.owner(0, 0);
@@ -180,7 +180,7 @@ fn wait_for_change(cluster: &mut TestCluster, seen: &QueryReply, timeout_ms: u32
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
+fn waiter_sees_item_after_many_pages_of_tombstones() {
     let mut cluster = with_drained_queue(Options::fault_free(7));
     let (short, _) = first_page(&mut cluster, false, 2);
     assert!(short.items.len() == 1 && short.cursor.is_some());
@@ -196,7 +196,7 @@ fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_waiter_that_has_no_time_for_all_deleted_items_gets_a_cursor() {
+fn waiter_gets_cursor_if_tombstone_scan_times_out() {
     let mut options = Options::fault_free(8);
     options.disk.read_mean = 10_000_000;
     let mut cluster = with_drained_queue(options);
@@ -225,7 +225,7 @@ fn lose_until_repaired(
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
+fn replicas_are_not_converged_while_merkle_leaf_backs_off() {
     let mut options = Options::fault_free(4);
     options.disk.read_mean = 50_000_000;
     let mut cluster = with_collection(options);
@@ -248,7 +248,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
 /// The second repair gets ten times as long as the hang, and a rest by the whole hang would be twenty times.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
+fn hanging_read_during_leaf_scan_does_not_delay_next_repair() {
     let mut cluster = with_collection(Options::fault_free(6));
     let [victim, other, third] = [0, 1, 2].map(|position| cluster.owner(0, position));
     // Only one pair is left, so no other comparison repairs what this one leaves alone.
@@ -285,7 +285,7 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
 /// the last one, which lies behind all chunks.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn one_missing_item_is_repaired_without_listing_its_collection() {
+fn missing_item_is_repaired_without_listing_whole_collection() {
     let mut cluster = with_collection(Options::fault_free(3));
     let items = items_by_sort_key(&cluster);
     for (position, item) in
@@ -302,7 +302,7 @@ fn one_missing_item_is_repaired_without_listing_its_collection() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_missed_write_is_repaired_without_reading_its_collection_also_after_a_restart() {
+fn missed_write_is_repaired_after_restart_without_full_scan() {
     const MANY_ITEMS: u32 = 8_000;
     let mut options = Options::fault_free(9);
     options.workload.keys = MANY_ITEMS as usize;

@@ -172,7 +172,7 @@ impl CounterFixture {
 }
 
 #[test]
-fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
+fn stale_replica_does_not_resurrect_expired_count() {
     let mut hits = CounterFixture::new(20_000);
     let away = hits.owners[2];
     hits.cut_links(&[away], &hits.owners.clone()[..2]);
@@ -184,7 +184,7 @@ fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
 }
 
 #[test]
-fn a_deleted_counter_begins_anew_with_the_present_ttl() {
+fn deleted_counter_restarts_with_current_ttl() {
     for old_ttl_ms in [0, 3_600_000] {
         let mut hits = CounterFixture::new(old_ttl_ms);
         hits.set_ttl(3_000);
@@ -197,7 +197,7 @@ fn a_deleted_counter_begins_anew_with_the_present_ttl() {
 }
 
 #[test]
-fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
+fn shorter_ttl_expires_only_new_increments() {
     let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     hits.add(owner, 1);
@@ -210,7 +210,7 @@ fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
 }
 
 #[test]
-fn only_the_increment_that_creates_a_counter_names_its_end() {
+fn only_creating_increment_may_set_counter_expiry() {
     let mut hits = CounterFixture::new(60_000);
     hits.delete();
     let node = hits.fallbacks[0];
@@ -228,7 +228,7 @@ fn only_the_increment_that_creates_a_counter_names_its_end() {
 }
 
 #[test]
-fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
+fn fallback_forwards_increment_to_reachable_owner() {
     let mut hits = CounterFixture::new(0);
     // The first fallback counts by itself when it is cut off. The second one asks the first.
     let mut sums = Vec::new();
@@ -245,7 +245,7 @@ fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
 }
 
 #[test]
-fn a_fallback_keeps_its_shard_while_links_flap() {
+fn fallback_reuses_its_counter_shard_while_links_flap() {
     let mut hits = CounterFixture::new(0);
     for _ in 0..4 {
         hits.increment_on_fallbacks();
@@ -255,7 +255,7 @@ fn a_fallback_keeps_its_shard_while_links_flap() {
 }
 
 #[test]
-fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
+fn hints_stored_on_fallback_add_no_counter_shards() {
     let mut hits = CounterFixture::new(0);
     hits.increment_on_fallbacks();
     let owners = hits.owners.clone();
@@ -274,7 +274,7 @@ fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
 }
 
 #[test]
-fn a_node_with_too_many_shards_lets_another_one_count() {
+fn node_at_shard_limit_forwards_increment() {
     let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     for _ in 0..5 {
@@ -290,7 +290,7 @@ fn a_node_with_too_many_shards_lets_another_one_count() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
+fn former_owner_shard_is_compacted_without_write_or_scrub() {
     let mut options = Options::fault_free(1);
     options.anti_entropy.audit_pause = Duration::from_hours(1);
     options.limits.tombstone_age = Duration::from_secs(5);
@@ -320,7 +320,7 @@ fn the_shard_of_a_former_owner_is_folded_without_a_write_or_a_scrub() {
 }
 
 #[test]
-fn a_fast_clock_delays_a_fold_only_if_its_node_had_to_guess_the_time() {
+fn fast_clock_delays_counter_compaction_only_if_unconfirmed() {
     let mut options = Options::fault_free(1);
     options.limits.tombstone_age = Duration::from_secs(5);
     options.limits.gc_interval = Duration::from_secs(1);

@@ -27,7 +27,7 @@ fn is_uuid_in_ring(world: &World, node: usize) -> bool {
 /// A member with an empty data directory takes part in writes at once, but in
 /// reads only when it holds again what the other owners hold.
 #[test]
-fn a_wiped_node_counts_for_no_read_until_rebuilt() {
+fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     let mut cluster = TestCluster::new(39);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -64,7 +64,7 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
 /// A data directory that is restored to an earlier state gets a new UUID, so
 /// that its node mints no dot twice. The node keeps the restored records, and merges them as usual.
 #[test]
-fn a_restored_backup_reissues_no_dot() {
+fn rolled_back_data_dir_reuses_no_dot() {
     let mut cluster = TestCluster::new(48);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -91,7 +91,7 @@ fn a_restored_backup_reissues_no_dot() {
 /// A node that starts on a copy of another member's data directory must take a new
 /// UUID for it.
 #[test]
-fn a_cloned_directory_is_fenced() {
+fn cloned_data_dir_gets_new_uuid() {
     let mut cluster = TestCluster::new(7);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -113,7 +113,7 @@ fn a_cloned_directory_is_fenced() {
 /// member hears of the new directory only from that node, after that node has restarted. The member
 /// must accept the new directory, and count that node's acknowledgements.
 #[test]
-fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
+fn reopened_new_data_dir_is_accepted_by_returning_member() {
     let mut cluster = TestCluster::new(390);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -142,7 +142,7 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
 /// A node learns from the others that they know a later state (incarnation) of its data directory. It must
 /// then give the directory a new UUID.
 #[test]
-fn a_node_put_back_while_nobody_hears_it_is_told_later() {
+fn rollback_of_isolated_node_is_detected_after_heal() {
     let mut cluster = TestCluster::new(77);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -171,7 +171,7 @@ fn a_node_put_back_while_nobody_hears_it_is_told_later() {
 
 /// A node that has lost its data directory does not vote, and the majority's earlier decisions remain.
 #[test]
-fn every_node_is_wiped_once_and_nothing_is_lost() {
+fn wiping_each_node_in_turn_loses_no_data() {
     let mut cluster = TestCluster::new(78);
     let a = cluster.owner(KEY, 0);
     let (op, _) = cluster.put(a, KEY, None);

@@ -48,7 +48,7 @@ fn replicas_agree(cluster: &TestCluster) -> bool {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
-fn a_small_sibling_does_not_send_the_large_one() {
+fn delta_for_small_sibling_omits_large_sibling() {
     let mut cluster = TestCluster::new(1);
     let [a, ..] = owners(&cluster);
     let (large, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
@@ -67,7 +67,7 @@ fn a_small_sibling_does_not_send_the_large_one() {
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn what_a_put_sends_does_not_grow_with_the_past_of_its_key() {
+fn replicated_bytes_do_not_grow_with_key_history() {
     let mut cluster = TestCluster::new(2);
     let [a, ..] = owners(&cluster);
     let mut seen = None;
@@ -114,7 +114,7 @@ fn with_stale_replica(seed: u64) -> (TestCluster, Option<ReadContext>) {
 }
 
 #[test]
-fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended() {
+fn replica_without_delta_base_gets_full_record_after_ack() {
     let (mut cluster, seen) = with_stale_replica(3);
     let [a, _, c] = owners(&cluster);
     let (seen, writes) = count_writes(&mut cluster, |cluster| {
@@ -130,7 +130,7 @@ fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended(
 }
 
 #[test]
-fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
+fn quorum_replica_without_delta_base_gets_full_record() {
     let (mut cluster, seen) = with_stale_replica(4);
     let [a, b, c] = owners(&cluster);
     let (_, writes) = count_writes(&mut cluster, |cluster| {
@@ -144,7 +144,7 @@ fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
 }
 
 #[test]
-fn a_delta_tells_which_operations_it_replaces_even_if_no_replica_saw_them() {
+fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     let mut cluster = TestCluster::new(5);
     let [a, b, c] = owners(&cluster);
     cluster.world.isolate(c);
@@ -217,7 +217,7 @@ impl StrongCounter {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
-fn a_strong_write_sends_only_its_own_operations() {
+fn strong_write_delta_contains_only_new_operations() {
     let mut cluster = TestCluster::new(6);
     cluster.fill_bucket(0, STRONG_BUCKET, 3, 0);
     let mut counter = StrongCounter {
@@ -275,7 +275,7 @@ fn a_strong_write_sends_only_its_own_operations() {
 }
 
 #[test]
-fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
+fn corrupt_chunk_is_repaired_and_replaced_chunk_is_deleted() {
     let mut cluster = TestCluster::new(7);
     let [a, b, _] = owners(&cluster);
     cluster.put_large(a, KEY, None, LARGE_BYTES);
@@ -306,7 +306,7 @@ fn a_damaged_piece_is_repaired_and_a_replaced_one_is_deleted() {
 }
 
 #[test]
-fn a_key_that_is_being_written_gets_its_lost_pieces_back() {
+fn in_flight_write_restores_lost_chunks() {
     let mut cluster = TestCluster::new(8);
     let [a, ..] = owners(&cluster);
     cluster.put_large(a, KEY, None, LARGE_BYTES);

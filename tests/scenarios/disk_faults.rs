@@ -9,7 +9,7 @@ const KEY: u32 = 0;
 
 /// After a clean restart, everything acknowledged is there.
 #[test]
-fn a_clean_restart_reads_everything_acknowledged() {
+fn restart_keeps_acked_writes() {
     let mut cluster = TestCluster::new(24);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -26,7 +26,7 @@ fn a_clean_restart_reads_everything_acknowledged() {
 /// A node sends no damaged data, neither to clients nor to replicas.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn damaged_bytes_are_neither_served_nor_spread() {
+fn corrupt_bytes_are_neither_served_nor_replicated() {
     for seed in 0..8 {
         let mut cluster = TestCluster::new(250 + seed);
         let a = cluster.owner(KEY, 0);
@@ -44,7 +44,7 @@ fn damaged_bytes_are_neither_served_nor_spread() {
 
 /// A record that was lost with its block comes back without any request, although it is still cached.
 #[test]
-fn a_lost_block_is_fetched_from_the_other_replicas() {
+fn lost_block_is_refetched_from_other_replicas() {
     let mut cluster = TestCluster::new(260);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -61,7 +61,7 @@ fn a_lost_block_is_fetched_from_the_other_replicas() {
 /// Two replicas have lost the record, and the third is down: no read may report the key as absent. The
 /// two replicas remember the lost blocks across a restart, and refill them when the third is back.
 #[test]
-fn lost_blocks_wait_for_the_replica_that_has_their_records() {
+fn lost_block_refill_waits_for_intact_replica() {
     let mut cluster = TestCluster::new(261);
     let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let (first, _) = cluster.put(a, KEY, None);
@@ -89,7 +89,7 @@ fn lost_blocks_wait_for_the_replica_that_has_their_records() {
 
 /// The same block is lost again when its refill has already fetched the record.
 #[test]
-fn a_block_that_is_lost_again_before_its_gap_closes_is_fetched_again() {
+fn block_lost_again_during_refill_is_refetched() {
     let mut cluster = TestCluster::new(263);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -113,7 +113,7 @@ fn a_block_that_is_lost_again_before_its_gap_closes_is_fetched_again() {
 
 /// The checksum includes the key, so the record of another key counts as damaged.
 #[test]
-fn a_record_found_under_another_key_is_damage() {
+fn misdirected_record_is_detected_as_corrupt() {
     let mut cluster = TestCluster::new(27);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -129,7 +129,7 @@ fn a_record_found_under_another_key_is_damage() {
 
 /// A node with a full disk refuses writes but answers reads, and mints no dot twice.
 #[test]
-fn a_full_disk_reads_on_and_reuses_no_dot() {
+fn full_disk_serves_reads_and_reuses_no_dot() {
     let mut cluster = TestCluster::new(28);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -149,7 +149,7 @@ fn a_full_disk_reads_on_and_reuses_no_dot() {
 
 /// A replica that accepts no repair does not fail reads that the other two can answer.
 #[test]
-fn a_full_replica_does_not_make_changed_keys_unreadable() {
+fn reads_succeed_when_full_replica_rejects_read_repair() {
     let mut cluster = TestCluster::new(281);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let (_, mut response) = cluster.put(owners[0], KEY, None);
@@ -172,7 +172,7 @@ fn a_full_replica_does_not_make_changed_keys_unreadable() {
 /// merged.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn siblings_of_many_bytes_are_a_key_like_any_other() {
+fn large_sibling_set_can_be_read_repaired_and_merged() {
     let mut cluster = TestCluster::new(282);
     let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     cluster.world.isolate(c);
@@ -193,7 +193,7 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
 
 /// When all disks are full, nothing is acknowledged.
 #[test]
-fn nothing_is_acknowledged_when_all_disks_are_full() {
+fn write_is_not_acked_when_all_disks_are_full() {
     let mut cluster = TestCluster::new(29);
     let a = cluster.owner(KEY, 0);
     for position in 0..3 {
@@ -214,7 +214,7 @@ fn nothing_is_acknowledged_when_all_disks_are_full() {
 /// A truncated journal is not a complete one. The node knows that it has lost
 /// synced writes, and counts for no read until it is rebuilt.
 #[test]
-fn mid_log_damage_is_not_end_of_log() {
+fn mid_journal_corruption_triggers_rebuild() {
     let mut cluster = TestCluster::new(23);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -241,7 +241,7 @@ fn mid_log_damage_is_not_end_of_log() {
 /// A node must not repair a damaged record from other replicas' answers if the
 /// record was written and damaged again after the node asked them.
 #[test]
-fn what_was_said_before_a_second_damage_recovers_nothing() {
+fn recovery_ignores_responses_from_before_second_corruption() {
     let mut options = Options::fault_free(26);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut cluster = TestCluster::with_options(options);
@@ -278,7 +278,7 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
 /// A replica's disk returns to an older state in a part of the token space, and its Merkle
 /// trees do not. The audit of the trees finds that, and a comparison repairs it, without any read.
 #[test]
-fn an_old_partition_copied_back_is_noticed_and_repaired() {
+fn rolled_back_records_are_detected_and_repaired() {
     let mut options = Options::fault_free(329);
     options.anti_entropy.interval = Duration::from_secs(1);
     options.anti_entropy.audit_pause = Duration::from_secs(1);
@@ -309,7 +309,7 @@ fn an_old_partition_copied_back_is_noticed_and_repaired() {
 /// replica counts for reads again once it has heard from all other replicas.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn two_damaged_copies_are_recovered_from_the_third() {
+fn two_corrupt_replicas_recover_from_third() {
     for seed in 0..4 {
         let mut cluster = TestCluster::new(260 + seed);
         let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
@@ -329,7 +329,7 @@ fn two_damaged_copies_are_recovered_from_the_third() {
 /// Two of three copies are damaged, and the third was never written. No replica knows the
 /// lost value, so the key must not count as absent. A new write makes the key readable again.
 #[test]
-fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
+fn key_with_all_copies_corrupt_is_unavailable_not_absent() {
     let mut options = Options::fault_free(268);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut cluster = TestCluster::with_options(options);
@@ -356,7 +356,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
 /// Two of three copies are damaged. A damaged replica does not count for reads
 /// until it has heard from all other replicas.
 #[test]
-fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
+fn corrupt_replica_recovery_waits_for_unreachable_replica() {
     let mut options = Options::fault_free(264);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut cluster = TestCluster::with_options(options);
@@ -383,7 +383,7 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
 
 /// No write repairs a key that never existed, so the node must stop tracking it when the gap closes.
 #[test]
-fn an_absent_key_is_not_corrupt_once_its_block_is_refilled() {
+fn absent_key_stops_counting_as_corrupt_after_refill() {
     let mut cluster = TestCluster::new(262);
     let a = cluster.owner(KEY, 0);
     cluster.world.isolate(a);

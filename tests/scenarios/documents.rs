@@ -212,7 +212,7 @@ impl DocumentFixture {
 }
 
 #[test]
-fn fallbacks_take_a_patch_while_all_owners_are_on_the_other_side() {
+fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
     let mut fixture = DocumentFixture::with(Options {
         sloppy: true,
         ..Options::fault_free(3)
@@ -239,7 +239,7 @@ fn fallbacks_take_a_patch_while_all_owners_are_on_the_other_side() {
 }
 
 #[test]
-fn two_sites_keep_all_edits_and_a_conflict_lasts_until_its_field_is_written() {
+fn sites_merge_patches_and_keep_conflict_until_field_is_written() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({"home": {"zip": 1}}));
     fixture.patch(
         EU,
@@ -262,7 +262,7 @@ fn two_sites_keep_all_edits_and_a_conflict_lasts_until_its_field_is_written() {
 }
 
 #[test]
-fn a_delete_takes_only_what_it_has_seen() {
+fn delete_keeps_concurrently_written_fields() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({"name": "Ada", "home": {"zip": 1}}));
     fixture.patch(US, json!({"home": {"door": 3}}));
     fixture.patch(EU, Value::Null);
@@ -272,7 +272,7 @@ fn a_delete_takes_only_what_it_has_seen() {
 }
 
 #[test]
-fn a_later_patch_wins_through_a_node_that_has_missed_the_earlier() {
+fn later_patch_wins_through_stale_coordinator() {
     let mut fixture = DocumentFixture::strict_quorums();
     for behind in 0..3 {
         fixture.cluster.world.isolate(behind);
@@ -284,7 +284,7 @@ fn a_later_patch_wins_through_a_node_that_has_missed_the_earlier() {
 }
 
 #[test]
-fn a_put_with_a_context_changes_only_what_its_author_has_changed() {
+fn put_with_context_changes_only_edited_fields() {
     let mut fixture = DocumentFixture::strict_quorums();
     fixture.patch(0, json!({"a": 0, "b": 0, "c": 0, "d": 0}));
     let context = fixture.get(0).context;
@@ -296,7 +296,7 @@ fn a_put_with_a_context_changes_only_what_its_author_has_changed() {
 }
 
 #[test]
-fn a_retry_in_the_other_site_brings_nothing_back() {
+fn patch_retry_in_other_site_resurrects_no_fields() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let retry = fixture.patch(EU, json!({"a": 1, "b": 1, "c": 1}));
     fixture.patch(EU, json!({"a": 2, "b": null}));
@@ -308,7 +308,7 @@ fn a_retry_in_the_other_site_brings_nothing_back() {
 }
 
 #[test]
-fn a_resent_patch_replaces_the_earlier_one_of_a_caller_with_a_fast_clock() {
+fn resent_patch_replaces_earlier_patch_from_fast_clock() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let mut first = fixture.request(json!({"a": 1}));
     let clock_ms = unix_ms(fixture.cluster.world.now) + 1_500;
@@ -328,7 +328,7 @@ fn a_resent_patch_replaces_the_earlier_one_of_a_caller_with_a_fast_clock() {
 }
 
 #[test]
-fn a_strict_resent_patch_wins_in_its_site_although_its_id_is_older() {
+fn strict_resent_patch_wins_despite_older_op_id() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let clock_ms = unix_ms(fixture.cluster.world.now) - 5_000;
     let uuid = u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62;
@@ -348,7 +348,7 @@ fn a_strict_resent_patch_wins_in_its_site_although_its_id_is_older() {
 }
 
 #[test]
-fn two_retries_that_cross_leave_a_value() {
+fn crossing_patch_retries_keep_field_value() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let first = fixture.patch(EU, json!({"a": 1}));
     let second = fixture.patch(US, json!({"a": 2}));
@@ -361,7 +361,7 @@ fn two_retries_that_cross_leave_a_value() {
 }
 
 #[test]
-fn a_document_that_has_outgrown_its_limit_is_read_and_made_smaller() {
+fn oversized_merged_document_can_be_read_and_shrunk() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let text = "x".repeat(BYTES_MAX as usize * 2 / 5);
     fixture.patch(EU, json!({"a": text, "b": text}));
@@ -384,7 +384,7 @@ fn a_document_that_has_outgrown_its_limit_is_read_and_made_smaller() {
 }
 
 #[test]
-fn the_index_follows_the_shown_value() {
+fn index_follows_winning_field_value() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     fixture.patch(EU, json!({"city": "Bergen"}));
     fixture.patch(US, json!({"city": "Oslo"}));
@@ -398,7 +398,7 @@ fn the_index_follows_the_shown_value() {
 }
 
 #[test]
-fn a_waiter_and_the_feed_hear_of_a_merge_that_adds_only_a_conflict() {
+fn waiter_and_feed_report_merge_that_only_adds_conflict() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     fixture.patch(US, json!({"city": "Bergen"}));
     fixture.patch(EU, json!({"city": "Oslo"}));
@@ -443,7 +443,7 @@ fn a_waiter_and_the_feed_hear_of_a_merge_that_adds_only_a_conflict() {
 }
 
 #[test]
-fn a_patch_keeps_the_expiry_and_revives_no_expired_field() {
+fn patch_keeps_expiry_and_revives_no_expired_field() {
     let mut fixture = DocumentFixture::strict_quorums();
     let write = WriteRequest {
         ttl_ms: Some(2_000),
@@ -462,7 +462,7 @@ fn a_patch_keeps_the_expiry_and_revives_no_expired_field() {
 }
 
 #[test]
-fn a_deleted_or_expired_document_leaves_the_disks_and_an_empty_one_stays() {
+fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
     let mut fixture = DocumentFixture::strict_quorums();
     for (last, ttl_ms, holders) in [
         (Value::Null, None, 0),
@@ -483,7 +483,7 @@ fn a_deleted_or_expired_document_leaves_the_disks_and_an_empty_one_stays() {
 }
 
 #[test]
-fn a_write_for_all_sites_reads_all_sites() {
+fn all_sites_write_reads_from_all_sites_first() {
     for is_conditional in [false, true] {
         let mut fixture = DocumentFixture::partitioned_sites(json!({"a": 1}));
         let context = fixture.get(EU).context;

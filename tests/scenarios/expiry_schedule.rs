@@ -81,7 +81,7 @@ fn values_read(cluster: &TestCluster) -> usize {
 }
 
 #[test]
-fn housekeeping_reads_only_what_is_due() {
+fn expiry_and_gc_read_only_due_records() {
     let mut cluster = cluster_with_bucket(610, Mode::Siblings);
     put(&mut cluster, 0..200, None);
     assert_eq!(row_count(&cluster, Table::DueWork), 0);
@@ -102,7 +102,7 @@ fn housekeeping_reads_only_what_is_due() {
 }
 
 #[test]
-fn values_expire_after_a_restart_with_an_owner_down() {
+fn values_expire_after_restart_with_one_owner_down() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut cluster = cluster_with_bucket(611, mode);
         put(&mut cluster, 0..60, Some(5_000));
@@ -131,7 +131,7 @@ fn values_expire_after_a_restart_with_an_owner_down() {
 }
 
 #[test]
-fn rows_move_with_their_range_and_go_with_their_bucket() {
+fn schedule_rows_follow_ring_change_and_bucket_drop() {
     let mut cluster = cluster_with_bucket(612, Mode::Siblings);
     put(&mut cluster, 0..40, Some(86_400_000));
     let digest = cluster.stage(0, &[(NodeChange::Leave, 1)]);

@@ -41,7 +41,7 @@ fn wait_request(cluster: &TestCluster, bucket: &str, unless: Option<Bytes>) -> R
 /// The write lands at every moment between a waiter's request and its first read.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn no_waiter_needs_its_five_seconds() {
+fn waiter_racing_with_write_wakes_promptly() {
     let mut cluster = with_long_timeouts(1, 0);
     let mut seen = cluster.put(cluster.owner(KEY, 0), KEY, None).1.context();
     for step in 0..300 {
@@ -66,7 +66,7 @@ fn no_waiter_needs_its_five_seconds() {
 }
 
 #[test]
-fn a_waiter_wakes_when_the_value_expires_and_only_once() {
+fn waiter_wakes_once_on_expiry() {
     let mut cluster = with_long_timeouts(2, 0);
     let create = BucketChange::Create(BucketOptions::default()).for_bucket("leases");
     cluster.request(0, create.with_timeout(5_000), 5_000);
@@ -128,7 +128,7 @@ fn snapshot_cursor(cluster: &mut TestCluster) -> Bytes {
 }
 
 #[test]
-fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
+fn feed_reports_delete_after_tombstone_gc() {
     let mut cluster = with_long_timeouts(3, HOUR_MS);
     let cursor = snapshot_cursor(&mut cluster);
     let seen = cluster.get(0, KEY, 2).context();
@@ -143,7 +143,7 @@ fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
 }
 
 #[test]
-fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
+fn log_trim_invalidates_only_older_cursors_across_restart() {
     let mut cluster = with_long_timeouts(4, 5_000);
     let before = snapshot_cursor(&mut cluster);
     cluster.put(cluster.owner(KEY, 0), KEY, None);
@@ -171,7 +171,7 @@ fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
 }
 
 #[test]
-fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
+fn disabling_feed_invalidates_its_cursors() {
     let mut cluster = with_long_timeouts(5, HOUR_MS);
     let cursor = snapshot_cursor(&mut cluster);
     for (feed_ms, code) in [
@@ -192,7 +192,7 @@ fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
 }
 
 #[test]
-fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
+fn feed_neither_rewinds_nor_stalls_with_one_node_down() {
     let mut cluster = with_long_timeouts(6, HOUR_MS);
     let cursor = snapshot_cursor(&mut cluster);
     let [down, up] = [0, 1].map(|position| cluster.owner(KEY, position));
@@ -214,7 +214,7 @@ fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
+fn cursor_survives_one_disk_loss_but_needs_resync_after_two() {
     let mut cluster = with_long_timeouts(7, HOUR_MS);
     let away = snapshot_cursor(&mut cluster);
     let mut cursor = away.clone();
@@ -228,7 +228,7 @@ fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
 }
 
 #[test]
-fn the_log_of_a_distant_member_is_followed() {
+fn feed_follows_log_of_high_latency_member() {
     let mut cluster = with_long_timeouts(8, HOUR_MS);
     let mut cursor = snapshot_cursor(&mut cluster);
     cluster.world.network.slow_down(Some(4), 100);
@@ -241,7 +241,7 @@ fn the_log_of_a_distant_member_is_followed() {
 }
 
 #[test]
-fn a_busy_log_does_not_keep_another_from_being_trimmed() {
+fn busy_log_does_not_block_trimming_of_other_log() {
     let mut cluster = with_long_timeouts(9, 2_000);
     let options = BucketOptions {
         feed_ms: Some(2_000),
@@ -318,7 +318,7 @@ fn read_pages(cluster: &mut TestCluster, node: usize, cursor: &mut Bytes, pages:
 
 /// The one owner that is left takes writes, so the cursor moves although the feed cannot become current.
 #[test]
-fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
+fn feed_stalls_while_any_key_lacks_majority() {
     let mut cluster = with_long_timeouts(17, HOUR_MS);
     let ([a, b, c], node) = owners_and_other(&cluster);
     let mut cursor = snapshot_cursor(&mut cluster);
@@ -355,7 +355,7 @@ fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
+fn isolated_node_rejects_feed_and_wait_requests() {
     let mut cluster = with_long_timeouts(18, HOUR_MS);
     let ([alone, other, _], _) = owners_and_other(&cluster);
     let cursor = snapshot_cursor(&mut cluster);
@@ -405,7 +405,7 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
 /// Only one owner rings, and the old answer of another one arrives after that.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
+fn notification_during_waiter_read_is_not_lost() {
     for step in 0..40 {
         let mut cluster = with_long_timeouts(10, 0);
         let ([a, b, c], node) = owners_and_other(&cluster);
@@ -427,7 +427,7 @@ fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
 /// The link of the only owner with the write is clogged at every moment of a page.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_name_is_read_from_the_owner_that_has_logged_it() {
+fn feed_reads_changed_key_from_owner_that_logged_it() {
     for step in 0..40 {
         let mut cluster = with_long_timeouts(11, HOUR_MS);
         let ([a, b, c], node) = owners_and_other(&cluster);
@@ -459,7 +459,7 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
 
 /// The new directory has restarted less often than the old one, and is the only one in reach with the write.
 #[test]
-fn the_log_of_a_new_directory_is_read_from_its_beginning() {
+fn feed_reads_log_of_rebuilt_node_from_start() {
     let mut cluster = with_long_timeouts(12, HOUR_MS);
     let ([a, b, c], node) = owners_and_other(&cluster);
     cluster.world.crash(a, None);
@@ -477,7 +477,7 @@ fn the_log_of_a_new_directory_is_read_from_its_beginning() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
+fn second_disk_loss_forces_resync_if_rebuilt_log_was_unread() {
     for is_rebuilding in [true, false] {
         let mut cluster = with_long_timeouts(13, HOUR_MS);
         let mut cursor = snapshot_cursor(&mut cluster);
@@ -512,7 +512,7 @@ fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
 }
 
 #[test]
-fn a_page_that_waits_follows_a_new_configuration() {
+fn waiting_feed_request_fails_when_feed_is_disabled() {
     let mut cluster = with_long_timeouts(14, HOUR_MS);
     let request = Request::Feed(FeedRequest {
         wait_ms: 5_000,
@@ -529,7 +529,7 @@ fn a_page_that_waits_follows_a_new_configuration() {
 }
 
 #[test]
-fn a_record_and_its_entry_reach_the_disk_together() {
+fn record_and_feed_entry_are_written_atomically() {
     let mut cluster = with_long_timeouts(15, HOUR_MS);
     let owner = cluster.owner(KEY, 0);
     let op = cluster.prepare_write(KEY, false, None, Condition::None);
@@ -542,7 +542,7 @@ fn a_record_and_its_entry_reach_the_disk_together() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
+fn cursor_does_not_skip_unsynced_write() {
     let mut cluster = with_long_timeouts(16, HOUR_MS);
     let (owners, node) = owners_and_other(&cluster);
     let mut cursor = snapshot_cursor(&mut cluster);
@@ -563,7 +563,7 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
 
 /// One owner has removed an expired value, and the others still hold it. Each page reads another pair.
 #[test]
-fn an_expired_value_does_not_come_back_after_its_removal() {
+fn feed_does_not_resurrect_expired_value() {
     let mut cluster = with_long_timeouts(18, HOUR_MS);
     let ([a, b, c], node) = owners_and_other(&cluster);
     let mut cursor = read_page(&mut cluster, node, &Bytes::new()).unwrap().cursor;
@@ -597,7 +597,7 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
 /// The network partition is too short for the node to notice. So only the renewal of its watchers can tell
 /// the waiter.
 #[test]
-fn a_long_wait_outlives_its_watchers_and_notices_a_lost_notification() {
+fn long_wait_renews_watchers_and_detects_lost_notification() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {
         let mut options = Options::fault_free(17);
         options.workload.timeout = Duration::from_mins(1);
@@ -623,7 +623,7 @@ fn a_long_wait_outlives_its_watchers_and_notices_a_lost_notification() {
 }
 
 #[test]
-fn waiters_and_pages_that_wake_together_share_two_permits() {
+fn simultaneous_wakeups_complete_under_concurrency_limit() {
     let mut options = Options::fault_free(18);
     options.data.feed_ms = HOUR_MS;
     options.limits.waiter_reads_max = 2;

@@ -60,7 +60,7 @@ fn wipe(cluster: &mut TestCluster, node: usize) {
 }
 
 #[test]
-fn tokens_rise_when_a_home_site_is_cut_off_and_then_lost() {
+fn fencing_tokens_increase_after_home_site_loss() {
     let mut options = Options::fault_free(57);
     options.nodes = 7;
     options.sites = SiteOptions::of(&[3, 3, 1], "eu=3,us=3", "us=3");
@@ -78,7 +78,7 @@ fn tokens_rise_when_a_home_site_is_cut_off_and_then_lost() {
 }
 
 #[test]
-fn tokens_rise_when_a_majority_is_rebuilt() {
+fn fencing_tokens_increase_after_majority_rebuild() {
     let (mut cluster, nodes) = with_replicas(3);
     // The survivor gets an old version. A key that it lacks would begin above the GC epoch anyway.
     next_token(&mut cluster, nodes[2]);
@@ -95,7 +95,7 @@ fn tokens_rise_when_a_majority_is_rebuilt() {
 }
 
 #[test]
-fn tokens_rise_through_a_forced_change() {
+fn fencing_tokens_increase_after_forced_ring_change() {
     let (mut cluster, nodes) = with_replicas(3);
     let before = next_token(&mut cluster, nodes[0]);
     let removals = [0, 1, 2].map(|position| (NodeChange::Remove, nodes[position]));
@@ -114,7 +114,7 @@ fn tokens_rise_through_a_forced_change() {
 }
 
 #[test]
-fn tokens_rise_when_an_owner_loses_its_disk_while_it_leaves() {
+fn fencing_tokens_increase_after_leaving_owner_loses_disk() {
     let (mut cluster, nodes) = with_replicas(1);
     let before = next_token(&mut cluster, nodes[0]);
     let digest = cluster.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
@@ -127,7 +127,7 @@ fn tokens_rise_when_an_owner_loses_its_disk_while_it_leaves() {
 }
 
 #[test]
-fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
+fn recreated_bucket_matches_no_old_cursor_context_or_version() {
     let mut cluster = TestCluster::new(57);
     cluster.fill_bucket(0, BUCKET, 3, 3);
     let before = put(&mut cluster, 0);
@@ -170,7 +170,7 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
 }
 
 #[test]
-fn an_owner_that_has_missed_a_drop_takes_no_write_for_the_successor() {
+fn owner_that_missed_bucket_drop_does_not_reuse_old_versions() {
     let (mut cluster, nodes) = with_replicas(1);
     let before = next_token(&mut cluster, nodes[0]);
     // On a full disk, the owner cannot adopt a configuration.

@@ -53,7 +53,7 @@ fn put_and_delete(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn a_deleted_key_is_forgotten_when_all_owners_agree() {
+fn gc_purges_tombstone_when_all_owners_agree() {
     let mut cluster = eager_gc_cluster(330);
     put_and_delete(&mut cluster);
     assert_eq!(copy_count(&cluster), 3);
@@ -66,7 +66,7 @@ fn a_deleted_key_is_forgotten_when_all_owners_agree() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
+fn gc_waits_for_down_owner_and_resurrects_nothing() {
     let mut cluster = eager_gc_cluster(331);
     let c = cluster.owner(KEY, 2);
     let a = cluster.owner(KEY, 0);
@@ -85,7 +85,7 @@ fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
 }
 
 #[test]
-fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
+fn gc_waits_for_down_non_owner() {
     let mut cluster = eager_gc_cluster(332);
     let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
@@ -110,7 +110,7 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 /// The slow owner still has the tombstone when the others have none, and may give it back to them.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombstone() {
+fn deleted_key_stays_hidden_while_slow_disk_purges_tombstone() {
     for slow in 0..3 {
         let mut cluster = eager_gc_cluster(339);
         put_and_delete(&mut cluster);
@@ -146,7 +146,7 @@ fn a_deleted_key_is_neither_read_nor_listed_while_a_slow_disk_removes_its_tombst
 /// A key is garbage-collected and created again. Then a message from before the
 /// collection arrives.
 #[test]
-fn gc_then_recreate_then_late_message() {
+fn late_message_after_gc_does_not_resurrect_value() {
     let mut cluster = eager_gc_cluster(333);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -187,7 +187,7 @@ fn gc_then_recreate_then_late_message() {
 
 /// The commit of a garbage collection reaches only one owner. The others collect the tombstone later.
 #[test]
-fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
+fn partially_committed_gc_completes_later() {
     let mut cluster = eager_gc_cluster(334);
     let b = cluster.owner(KEY, 1);
     let c = cluster.owner(KEY, 2);
@@ -210,7 +210,7 @@ fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
 /// A write that arrives while the key's tombstone is being collected is not lost.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_write_that_meets_its_keys_gc_stays() {
+fn write_concurrent_with_gc_survives() {
     for (seed, position) in (340..360).zip([0, 1, 2].into_iter().cycle()) {
         let mut cluster = eager_gc_cluster(seed);
         let a = cluster.owner(KEY, position);
@@ -242,7 +242,7 @@ fn a_write_that_meets_its_keys_gc_stays() {
 /// A key that is written across a thousand restarts does not keep a version vector entry per restart.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
+fn version_vector_stays_small_across_thousand_restarts() {
     let mut cluster = eager_gc_cluster(335);
     let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let mut last = None;
@@ -275,7 +275,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
 /// Meanwhile the value in that hint is deleted.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
+fn gc_waits_for_former_member_with_hint() {
     let mut options = eager_gc_cluster(336).world.options;
     options.spare = 1;
     options.sloppy = true;
@@ -323,7 +323,7 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
 /// A restore from a backup makes the version numbers of strong keys start from a very high minimum. Garbage
 /// collection of such keys must still work, and their versions must keep rising.
 #[test]
-fn versions_above_a_floor_are_collected_and_keep_rising() {
+fn strong_versions_above_floor_keep_increasing_across_gc() {
     const FLOOR: u64 = 1 << 50;
     let bucket = "locks";
     let key = Bytes::from_static(b"0");
@@ -373,7 +373,7 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
 /// A node that has missed the removal takes the dead node for one that has left, and tells the others so.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
+fn gc_ignores_dead_node_whose_removal_one_member_missed() {
     let mut options = eager_gc_options(349);
     options.spare = 1;
     let mut cluster = TestCluster::with_options(options);

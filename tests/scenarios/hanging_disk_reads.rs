@@ -14,7 +14,7 @@ fn uncached_cluster(seed: u64) -> TestCluster {
 }
 
 #[test]
-fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
+fn node_with_hanging_reads_serves_from_other_replicas() {
     let mut cluster = uncached_cluster(380);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -37,7 +37,7 @@ fn a_node_whose_reads_hang_serves_through_the_other_replicas() {
 /// While the disk reads of all replicas hang, a write waits and is not refused. It is applied once, although
 /// it has reached every replica as a possible coordinator.
 #[test]
-fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
+fn write_waits_for_hanging_disks_and_applies_once() {
     let mut cluster = uncached_cluster(381);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     for node in owners {
@@ -58,7 +58,7 @@ fn a_write_waits_for_the_first_disk_that_answers_and_is_applied_once() {
 /// A node marks the range of a lost disk block as a *gap* until it has refetched the records. The gap must
 /// stay marked while an older scan runs, because that scan may have missed these records.
 #[test]
-fn a_gap_stays_open_until_older_scans_have_ended() {
+fn lost_range_stays_marked_until_older_scans_end() {
     let mut cluster = TestCluster::new(382);
     let a = cluster.owner(KEY, 0);
     cluster.put(a, KEY, None);

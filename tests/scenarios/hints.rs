@@ -47,7 +47,7 @@ fn total_hints(cluster: &TestCluster) -> usize {
 }
 
 #[test]
-fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
+fn full_disk_replicas_get_hints_only_if_quorum_needs_them() {
     let mut cluster = TestCluster::with_options(sloppy_options(103));
     let [a, b, c] = owners(&cluster);
     cluster.world.processes[b].disk.set_full(true);
@@ -68,7 +68,7 @@ fn replicas_with_full_disks_get_hints_if_the_quorum_needs_them() {
 }
 
 #[test]
-fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
+fn write_is_readable_with_one_replica_dead_and_one_full() {
     let mut cluster = TestCluster::with_options(sloppy_options(103));
     let [a, full, dead] = owners(&cluster);
     let (_, response) = cluster.put(a, KEY, None);
@@ -87,7 +87,7 @@ fn a_write_is_readable_while_one_replica_is_dead_and_another_is_full() {
 /// A fallback node forgets a key when it has delivered and deleted its hint. If it coordinates another write
 /// to that key, it must use a new dot epoch (actor id), so that no dot repeats.
 #[test]
-fn fallback_mints_after_handoff() {
+fn fallback_reuses_no_dot_after_handoff() {
     let mut cluster = TestCluster::with_options(sloppy_options(104));
     let [a, b, c] = owners(&cluster);
     let f = non_owners(&cluster)[0];
@@ -112,7 +112,7 @@ fn fallback_mints_after_handoff() {
 /// While a fallback waits for the last acknowledgement, it delivers its own hint, and a replica that has
 /// answered loses its disk. The write succeeds, and the two copies that are left preserve it.
 #[test]
-fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
+fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     let mut options = sloppy_options(105);
     options.nodes = 4;
     options.dir_faults.wipe = true;
@@ -159,7 +159,7 @@ fn a_write_outlasts_the_hint_of_its_coordinator_and_the_disk_of_a_replica() {
 /// write is lost.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
+fn hundred_handoff_cycles_lose_no_write() {
     let mut cluster = TestCluster::with_options(sloppy_options(105));
     let nodes = owners(&cluster);
     let f = non_owners(&cluster)[0];
@@ -187,7 +187,7 @@ fn a_fallback_that_flips_a_hundred_times_loses_nothing() {
 /// A fallback without space for a hint refuses it, and drops no hint that it has
 /// acknowledged.
 #[test]
-fn a_full_holder_refuses_and_keeps_what_it_has() {
+fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let mut options = sloppy_options(114);
     options.limits.hint_bytes_max = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -212,7 +212,7 @@ fn a_full_holder_refuses_and_keeps_what_it_has() {
 /// An owner that dies before it has synced a delivered hint loses it, and must get
 /// it again.
 #[test]
-fn a_hint_stays_until_its_owner_has_it_on_disk() {
+fn hint_is_kept_until_owner_has_synced_it() {
     let mut cluster = TestCluster::with_options(sloppy_options(116));
     let [a, b, c] = owners(&cluster);
     kill(&mut cluster, &[b, c]);
@@ -239,7 +239,7 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
 
 /// A node that kept hints and restarts delivers them, although no client sends a request.
 #[test]
-fn hints_are_delivered_after_a_restart_without_traffic() {
+fn hints_are_delivered_after_restart_without_traffic() {
     let mut cluster = TestCluster::with_options(sloppy_options(117));
     let [a, b, c] = owners(&cluster);
     let holders = non_owners(&cluster);
@@ -264,7 +264,7 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
 /// A write that forbids fallbacks fails if too few replicas are up. So does a write with fewer replicas
 /// than its `pw`.
 #[test]
-fn nobody_stands_in_where_that_is_forbidden() {
+fn strict_and_pw_writes_fail_instead_of_using_fallbacks() {
     let mut cluster = TestCluster::with_options(sloppy_options(118));
     let [a, b, c] = owners(&cluster);
     kill(&mut cluster, &[b, c]);
@@ -282,7 +282,7 @@ fn nobody_stands_in_where_that_is_forbidden() {
 /// A fallback that was paused while it delivered hints deletes no newer hint when
 /// it resumes.
 #[test]
-fn a_holder_that_stood_still_deletes_nothing_new() {
+fn resumed_fallback_does_not_delete_newer_hint() {
     let mut cluster = TestCluster::with_options(sloppy_options(144));
     let [a, b, c] = owners(&cluster);
     let holders = non_owners(&cluster);
@@ -310,7 +310,7 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// before the hint is delivered. The other owners do not know the write, so only the hint can repair
 /// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]
-fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
+fn corrupt_record_is_recovered_from_hints_for_other_owners() {
     let mut options = sloppy_options(255);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.
     let mut cluster = TestCluster::with_options(options);

@@ -228,7 +228,7 @@ impl GapFixture {
 }
 
 #[test]
-fn gap_without_another_replica_fails_reads_until_the_loss_is_accepted() {
+fn lost_range_without_replica_fails_reads_until_accept_loss() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     let node = fixture.replicas[0];
     let gap = fixture.gap_around(5, 5);
@@ -253,7 +253,7 @@ fn gap_without_another_replica_fails_reads_until_the_loss_is_accepted() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn writes_in_an_uncovered_gap_are_readable_and_survive_the_acceptance() {
+fn writes_in_lost_range_are_readable_and_survive_accept_loss() {
     for (mode, n) in [(Mode::Siblings, 1), (Mode::Siblings, 3), (Mode::Lww, 3)] {
         let mut fixture = GapFixture::new(mode, n);
         fixture.lose_on_replicas(n.into());
@@ -267,7 +267,7 @@ fn writes_in_an_uncovered_gap_are_readable_and_survive_the_acceptance() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn overlapping_gaps_shrink_to_their_intersection() {
+fn overlapping_lost_ranges_shrink_to_their_intersection() {
     let mut fixture = GapFixture::new(Mode::Siblings, 3);
     for (position, below, above) in [(0, 9, 2), (1, 1, 9), (2, 5, 5)] {
         fixture.lose_block(fixture.replicas[position], fixture.gap_around(below, above));
@@ -280,7 +280,7 @@ fn overlapping_gaps_shrink_to_their_intersection() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn uncovered_gap_moves_with_its_range_despite_restarts() {
+fn lost_range_moves_to_new_owner_despite_restarts() {
     for n in [1, 3] {
         let mut fixture = GapFixture::new(Mode::Siblings, n);
         let first = fixture.replicas[0];
@@ -300,7 +300,7 @@ fn uncovered_gap_moves_with_its_range_despite_restarts() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn rebuilt_replica_inherits_the_gap_of_its_only_source() {
+fn rebuilt_replica_inherits_lost_range_of_its_only_source() {
     let mut fixture = GapFixture::new(Mode::Siblings, 2);
     let wiped = fixture.replicas[1];
     fixture
@@ -317,7 +317,7 @@ fn rebuilt_replica_inherits_the_gap_of_its_only_source() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn removing_a_dead_replica_is_a_loss_only_without_an_intact_one() {
+fn removing_dead_replica_loses_data_only_without_intact_copy() {
     for (mode, n) in [(Mode::Siblings, 2), (Mode::Siblings, 3), (Mode::Strong, 3)] {
         let mut fixture = GapFixture::new(mode, n);
         let dead = fixture.replicas[1];
@@ -340,7 +340,7 @@ fn removing_a_dead_replica_is_a_loss_only_without_an_intact_one() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn leaving_replicas_cover_the_gap_of_the_only_remaining_node() {
+fn leaving_replicas_refill_lost_range_of_last_node() {
     let mut fixture = GapFixture::new(Mode::Siblings, 3);
     fixture.gateway = fixture.replicas[0];
     let leaving: Vec<_> = (0..5).filter(|node| *node != fixture.gateway).collect();
@@ -352,7 +352,7 @@ fn leaving_replicas_cover_the_gap_of_the_only_remaining_node() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn strong_key_is_unavailable_until_accepted_and_its_version_never_falls() {
+fn lost_strong_key_needs_accept_loss_and_keeps_version_monotonic() {
     for (n, corrupt, left) in [(1, 1, &[][..]), (3, 3, &[]), (3, 2, &["old"])] {
         let mut fixture = GapFixture::new(Mode::Strong, n);
         let (_, before) = fixture.get().unwrap();
@@ -368,7 +368,7 @@ fn strong_key_is_unavailable_until_accepted_and_its_version_never_falls() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn loss_is_accepted_on_the_node_itself_before_finalizing() {
+fn accept_loss_works_locally_before_upgrade_is_finalized() {
     let mut cluster = TestCluster::with_options(Options {
         upgrades: true,
         ..Options::fault_free(86)
@@ -384,7 +384,7 @@ fn loss_is_accepted_on_the_node_itself_before_finalizing() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
+fn large_refill_leaves_no_suspect_or_superseded_records() {
     for mode in [Mode::Lww, Mode::Strong] {
         let mut fixture = GapFixture::new(mode, 3);
         let node = fixture.replicas[0];
@@ -435,7 +435,7 @@ fn refill_of_a_large_gap_leaves_no_suspect_or_superseded_records() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn uncovered_gap_survives_changes_of_the_replica_count() {
+fn lost_range_survives_replication_factor_changes() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     fixture.lose_on_replicas(1);
     for n in [3, 2] {
@@ -455,7 +455,7 @@ fn uncovered_gap_survives_changes_of_the_replica_count() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_lost() {
+fn new_replica_does_not_vote_on_strong_key_lost_by_majority() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     fixture.lose_on_replicas(2);
     fixture.change_ring(NodeChange::Leave, &[fixture.replicas[0]]);
@@ -476,7 +476,7 @@ fn new_replica_does_not_vote_with_a_copy_of_a_strong_key_that_a_majority_has_los
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
+fn lost_range_blocks_index_build_only_in_its_bucket() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     fixture.lose_on_replicas(1);
     let buckets = [BUCKET, "default"];
@@ -510,7 +510,7 @@ fn uncovered_gap_blocks_index_builds_only_in_its_own_bucket() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn strong_keys_are_recovered_before_their_gap_closes() {
+fn strong_keys_are_recovered_before_refill_completes() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     for position in 0..3 {
         fixture.lose_block(fixture.replicas[position], fixture.gap_around(5, 5));
@@ -525,7 +525,7 @@ fn strong_keys_are_recovered_before_their_gap_closes() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn second_gap_during_the_recovery_of_a_strong_key_is_reported_as_a_loss() {
+fn second_lost_block_during_strong_key_recovery_reports_loss() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
     // The second replica sends its records, but cannot store the promise that a recovery needs.
@@ -542,7 +542,7 @@ fn second_gap_during_the_recovery_of_a_strong_key_is_reported_as_a_loss() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
+fn strong_key_with_two_corrupt_replicas_needs_rebuild() {
     let mut options = Options::fault_free(86);
     options.limits.cache_bytes_max = 0;
     let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, 3);
@@ -567,7 +567,7 @@ fn strong_key_with_two_corrupt_replicas_is_unavailable_until_one_is_rebuilt() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn new_replica_inherits_no_gap_from_one_source_while_the_others_are_starting() {
+fn new_replica_inherits_no_lost_range_while_intact_sources_start() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     let replicas = fixture.replicas.clone();
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();

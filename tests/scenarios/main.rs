@@ -89,7 +89,7 @@ mod zones;
 const KEY: u32 = 0;
 
 #[test]
-fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
+fn concurrent_writes_become_siblings_until_merged() {
     let mut cluster = TestCluster::new(1);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -104,7 +104,7 @@ fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
 }
 
 #[test]
-fn a_stale_context_replaces_only_what_it_had_seen() {
+fn stale_context_replaces_only_versions_it_covers() {
     let mut cluster = TestCluster::new(2);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -118,7 +118,7 @@ fn a_stale_context_replaces_only_what_it_had_seen() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_retry_storm_with_lost_answers_applies_a_write_once() {
+fn retry_storm_with_lost_responses_applies_write_once() {
     for seed in 0..5 {
         let mut options = Options::fault_free(seed);
         options.net.client_loss = 400_000;
@@ -139,7 +139,7 @@ fn a_retry_storm_with_lost_answers_applies_a_write_once() {
 }
 
 #[test]
-fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
+fn retry_does_not_resurrect_overwritten_value() {
     let mut cluster = TestCluster::new(3);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -154,7 +154,7 @@ fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
 }
 
 #[test]
-fn a_retry_at_a_node_that_missed_everything_is_recognised() {
+fn retry_on_stale_replica_is_deduplicated() {
     let mut cluster = TestCluster::new(13);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -171,7 +171,7 @@ fn a_retry_at_a_node_that_missed_everything_is_recognised() {
 }
 
 #[test]
-fn a_coordinator_that_forgot_the_key_does_not_reuse_its_dots() {
+fn coordinator_that_lost_record_reuses_no_dot() {
     let mut cluster = TestCluster::new(4);
     let a = cluster.owner(KEY, 0);
     let (first, _) = cluster.put(a, KEY, None);
@@ -183,7 +183,7 @@ fn a_coordinator_that_forgot_the_key_does_not_reuse_its_dots() {
 }
 
 #[test]
-fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
+fn crash_between_send_and_fsync_reuses_no_dot() {
     let mut cluster = TestCluster::new(5);
     let a = cluster.owner(KEY, 0);
     cluster.put(a, KEY, None);
@@ -203,7 +203,7 @@ fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
 }
 
 #[test]
-fn a_failed_write_surfaces_later_but_stays() {
+fn unknown_outcome_write_stays_visible_once_read() {
     let mut cluster = TestCluster::new(6);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -228,7 +228,7 @@ fn a_failed_write_surfaces_later_but_stays() {
 }
 
 #[test]
-fn a_corrupt_record_is_not_an_absent_one() {
+fn corrupt_record_is_not_treated_as_absent() {
     let mut cluster = TestCluster::new(7);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -244,7 +244,7 @@ fn a_corrupt_record_is_not_an_absent_one() {
 }
 
 #[test]
-fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
+fn deleted_key_stays_deleted_when_stale_replica_returns() {
     let mut cluster = TestCluster::new(8);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 2);
@@ -262,7 +262,7 @@ fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
 }
 
 #[test]
-fn a_clock_in_the_future_dooms_nobody() {
+fn future_clock_does_not_block_later_overwrite() {
     let mut cluster = TestCluster::new(9);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -277,7 +277,7 @@ fn a_clock_in_the_future_dooms_nobody() {
 }
 
 #[test]
-fn everything_acknowledged_survives_a_power_cut_of_all_nodes() {
+fn acked_writes_survive_power_loss_on_all_nodes() {
     let mut cluster = TestCluster::new(10);
     let a = cluster.owner(KEY, 0);
     let (op, _) = cluster.put(a, KEY, None);
@@ -293,7 +293,7 @@ fn everything_acknowledged_survives_a_power_cut_of_all_nodes() {
 }
 
 #[test]
-fn a_failed_sync_stops_the_node_and_loses_nothing() {
+fn failed_fsync_stops_node_without_data_loss() {
     let mut cluster = TestCluster::new(11);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -310,7 +310,7 @@ fn a_failed_sync_stops_the_node_and_loses_nothing() {
 }
 
 #[test]
-fn two_racing_conditional_writes_never_leave_one_value_for_two_oks() {
+fn racing_conditional_writes_keep_every_acked_value() {
     let mut cluster = TestCluster::new(12);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

@@ -45,7 +45,7 @@ fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
 
 /// The cache hides damage to the disk. A scrub reads the disk.
 #[test]
-fn a_scrub_finds_damage_behind_what_is_remembered() {
+fn scrub_finds_corruption_hidden_by_cache() {
     let mut cluster = without_background_repair(71);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -67,7 +67,7 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
 
 /// A scrub requested while another pass is running is fulfilled only by a new, complete pass.
 #[test]
-fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
+fn overlapping_scrub_requests_are_all_fulfilled() {
     let mut cluster = without_background_repair(72);
     let a = cluster.owner(KEY, 0);
     let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
@@ -81,7 +81,7 @@ fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
 
 /// `verify` finds each kind of difference on the right node, and nothing else.
 #[test]
-fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
+fn verify_reports_corrupt_missing_and_stale_records() {
     let mut cluster = without_background_repair(174);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let others: Vec<u32> = (1..200)
@@ -121,7 +121,7 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
 
 /// `verify` names a node that is down, and reports no differences for it.
 #[test]
-fn verify_names_who_is_away() {
+fn verify_reports_down_node_as_unresponsive() {
     let mut cluster = without_background_repair(74);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

@@ -44,7 +44,7 @@ fn change_address(cluster: &mut TestCluster, node: usize, address: &str) {
 /// Nodes find a member that returns at another address, also if they start later, and it keeps its
 /// data.
 #[test]
-fn a_member_that_moves_is_found_where_it_is() {
+fn member_is_found_at_new_address() {
     let mut cluster = TestCluster::new(61);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -76,7 +76,7 @@ fn a_member_that_moves_is_found_where_it_is() {
 
 /// Two members that move at the same time find each other through the others.
 #[test]
-fn two_members_that_move_at_once_find_each_other() {
+fn members_changing_address_together_find_each_other() {
     let mut cluster = TestCluster::new(62);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -96,7 +96,7 @@ fn two_members_that_move_at_once_find_each_other() {
 /// All nodes forget a long-dead member that never entered the ring, also a node that was down
 /// itself. They accept that member again when it joins.
 #[test]
-fn who_has_no_place_is_forgotten_after_a_while() {
+fn dead_pending_member_is_eventually_forgotten() {
     let mut options = Options::fault_free(63);
     options.spare = 1;
     options.limits.pending_member_ttl = Duration::from_secs(20);
@@ -132,7 +132,7 @@ fn who_has_no_place_is_forgotten_after_a_while() {
 /// Gray failure: a slow replica is asked last. When it is fast again, it is asked as before,
 /// although no read has needed it meanwhile.
 #[test]
-fn a_slow_replica_is_asked_last_and_recovers_its_place() {
+fn slow_replica_is_read_last_until_it_recovers() {
     let mut cluster = TestCluster::new(64);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -167,7 +167,7 @@ fn a_slow_replica_is_asked_last_and_recovers_its_place() {
 /// other after all were down.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_node_that_is_ready_answers_reads_of_a_quorum() {
+fn ready_node_serves_quorum_reads() {
     for seed in 640..660 {
         let mut options = Options::fault_free(seed);
         options.nodes = 3;
@@ -199,7 +199,7 @@ fn a_node_that_is_ready_answers_reads_of_a_quorum() {
 
 /// The configuration files list the founders for ever. Garbage collection would wait a week for such a ghost.
 #[test]
-fn a_restart_does_not_bring_back_a_founder_that_was_given_up() {
+fn restart_does_not_revive_removed_initial_member() {
     let mut options = Options::fault_free(64);
     options.spare = 1;
     // The note of the removal expires, and the last change stores the members without it.

@@ -7,7 +7,7 @@ const KEY: u32 = 0;
 
 /// Two acknowledgements from one node count once.
 #[test]
-fn doubled_acknowledgements_count_once() {
+fn duplicated_acks_count_once() {
     let mut options = Options::fault_free(18);
     options.net.duplicate = 1_000_000;
     let mut cluster = TestCluster::with_options(options);
@@ -29,7 +29,7 @@ fn doubled_acknowledgements_count_once() {
 /// A replica that cannot send its acknowledgement does not count. A retry through
 /// another node does not apply the write twice.
 #[test]
-fn an_answer_that_cannot_return_is_not_counted() {
+fn lost_ack_gives_unknown_outcome_and_retry_applies_once() {
     let mut cluster = TestCluster::new(45);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -50,7 +50,7 @@ fn an_answer_that_cannot_return_is_not_counted() {
 /// A coordinator that was paused in the middle of a write undoes nothing when it
 /// continues.
 #[test]
-fn a_node_that_stood_still_undoes_nothing() {
+fn resumed_coordinator_does_not_undo_newer_write() {
     let mut cluster = TestCluster::new(44);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -73,7 +73,7 @@ fn a_node_that_stood_still_undoes_nothing() {
 /// Later quorum reads show what one quorum read has shown, whichever nodes were
 /// down meanwhile.
 #[test]
-fn a_value_read_once_is_read_again_after_a_power_cut() {
+fn quorum_reads_stay_monotonic_across_power_loss() {
     let mut cluster = TestCluster::new(32);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

@@ -49,7 +49,7 @@ fn owners(cluster: &TestCluster, key: u32) -> [usize; 3] {
 /// and answers every read of a key of which it reaches a replica. It never reports any other key as absent.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
+fn sloppy_requests_are_fast_three_seconds_into_network_partition() {
     let cuts = [
         links_between(&[0, 1], &[2, 3, 4, 5]),
         links_between(&[0, 2, 4], &[1, 3, 5]),
@@ -90,7 +90,7 @@ fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
 }
 
 #[test]
-fn a_read_that_begins_with_the_network_partition_is_answered() {
+fn read_at_start_of_network_partition_succeeds() {
     let (mut cluster, old) = filled_cluster(610);
     let [a, b, c] = owners(&cluster, 0);
     cut(&mut cluster, &links_between(&[a], &[b, c]));
@@ -100,7 +100,7 @@ fn a_read_that_begins_with_the_network_partition_is_answered() {
 
 /// A delete removes only what its client has seen, so a hinted tombstone does not prove the key is gone.
 #[test]
-fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
+fn hinted_tombstone_does_not_prove_key_absent() {
     let (mut cluster, old) = filled_cluster(611);
     let owners = owners(&cluster, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| !owners.contains(node)).collect();
@@ -120,7 +120,7 @@ fn fallbacks_with_only_a_tombstone_do_not_know_that_a_key_is_gone() {
 /// Nodes that restart without a majority cannot register their data directories, and must answer
 /// sloppy reads nevertheless. One or both of the restarted nodes are replicas.
 #[test]
-fn replicas_that_restart_on_the_small_side_still_show_their_values() {
+fn replicas_restarted_in_minority_serve_sloppy_reads() {
     let (mut cluster, old) = filled_cluster(617);
     let side = [4, 5];
     cut(&mut cluster, &links_between(&side, &[0, 1, 2, 3]));
@@ -147,7 +147,7 @@ fn replicas_that_restart_on_the_small_side_still_show_their_values() {
 }
 
 #[test]
-fn a_node_that_is_alone_refuses_at_once() {
+fn isolated_node_rejects_quorum_requests_immediately() {
     let (mut cluster, old) = filled_cluster(612);
     let alone = cluster.owner(0, 0);
     let others: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
@@ -164,7 +164,7 @@ fn a_node_that_is_alone_refuses_at_once() {
 
 /// A node starts with its clock two minutes behind, and reaches only one node with a correct clock.
 #[test]
-fn a_node_whose_clock_is_not_confirmed_lets_another_one_set_the_expiry() {
+fn node_with_unconfirmed_clock_forwards_ttl_write() {
     let (mut cluster, _) = filled_cluster(613);
     let [late, peer, _] = owners(&cluster, 0);
     let others: Vec<usize> = (0..NODES)
@@ -205,7 +205,7 @@ fn lock_request(key: &str, id: u128) -> Request {
 /// Node 2 reaches everybody, so all its requests succeed, although some owners that it reaches have
 /// no majority. The other nodes answer or refuse, and none of them waits.
 #[test]
-fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
+fn strong_requests_do_not_wait_for_unreachable_owners() {
     let (mut cluster, _) = filled_cluster(614);
     cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
     cut(&mut cluster, &links_between(&[0, 1], &[3, 4, 5]));
@@ -228,7 +228,7 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
 /// One owner of a strong key is cut off, and the other two propose at the same moment. The refused
 /// proposer begins a higher Paxos round, and does not wait for the vote of the cut-off owner.
 #[test]
-fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
+fn rejected_proposer_does_not_wait_for_unreachable_owner() {
     let mut cluster = TestCluster::with_options(Options {
         nodes: 3,
         ..Options::fault_free(618)
@@ -253,7 +253,7 @@ fn a_refused_proposer_does_not_wait_for_an_owner_that_is_out_of_reach() {
 /// Meanwhile clients ask it for locks: for free ones if its clock is behind, and for held ones if it is
 /// ahead.
 #[test]
-fn a_wrong_clock_gives_no_lock_to_two_holders() {
+fn skewed_clock_never_grants_lock_twice() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
         let mut cluster = TestCluster::with_options(Options {
             nodes: 3,

@@ -72,7 +72,7 @@ fn restart(cluster: &mut TestCluster, node: usize) {
 }
 
 #[test]
-fn a_new_node_is_heard_only_while_its_join_is_staged() {
+fn new_node_is_ignored_unless_its_join_is_staged() {
     let mut cluster = TestCluster::new(590);
     request_join(&mut cluster, 0, "n6");
     cluster.wait(1_000);
@@ -106,7 +106,7 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_removed_node_stays_out_until_it_is_staged_and_then_delivers_its_records() {
+fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     const KEYS: usize = 40;
     let mut cluster = TestCluster::new(591);
     cluster.fill_bucket(0, "b0", 1, KEYS as u128);
@@ -154,7 +154,7 @@ fn a_removed_node_stays_out_until_it_is_staged_and_then_delivers_its_records() {
 }
 
 #[test]
-fn a_member_that_hears_none_of_its_peers_catches_up_by_asking_to_join() {
+fn isolated_member_catches_up_through_join_request() {
     let mut cluster = TestCluster::new(592);
     for peer in 0..4 {
         cluster.world.network.set_cut(peer, 4, true);

@@ -30,7 +30,7 @@ fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
 
 /// A node starts on a data directory from before a garbage collection.
 #[test]
-fn a_restored_directory_with_collected_keys_brings_nothing_back() {
+fn data_dir_from_before_gc_is_quarantined() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
     let backup = snapshot_then_gc(&mut cluster, 0);
@@ -50,7 +50,7 @@ fn a_restored_directory_with_collected_keys_brings_nothing_back() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn quarantine_repeats_a_failed_scan_instead_of_skipping_its_records() {
+fn quarantine_retries_failed_scan() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
     let backup = snapshot_then_gc(&mut cluster, 0);
@@ -67,7 +67,7 @@ fn quarantine_repeats_a_failed_scan_instead_of_skipping_its_records() {
 /// before it learns that the directory is old.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_restored_directory_shows_nothing_of_what_was_collected() {
+fn data_dir_from_before_gc_never_serves_purged_keys() {
     for pause in [0, 1, 3, 10, 30, 100, 300] {
         let mut cluster = eager_gc_cluster(481);
         let a = cluster.owner(KEY, 0);
@@ -87,7 +87,7 @@ fn a_restored_directory_shows_nothing_of_what_was_collected() {
 /// A node starts on a copy of another owner's data directory from before a garbage
 /// collection.
 #[test]
-fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
+fn cloned_data_dir_from_before_gc_is_quarantined() {
     let mut cluster = eager_gc_cluster(482);
     let b = cluster.owner(KEY, 1);
     let copy = snapshot_then_gc(&mut cluster, 2);
@@ -101,7 +101,7 @@ fn a_cloned_directory_with_collected_keys_brings_nothing_back() {
 /// A node that dies while it quarantines its records continues where it stopped.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
+fn crash_during_quarantine_resurrects_no_keys() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
         let mut cluster = eager_gc_cluster(483);
         let a = cluster.owner(KEY, 0);
@@ -120,7 +120,7 @@ fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
 /// A write is not lost if one of its acknowledgements came from a restored data directory that the
 /// cluster later refuses as too old.
 #[test]
-fn no_acknowledgement_counts_on_a_directory_that_is_refused_later() {
+fn write_survives_ack_from_data_dir_quarantined_later() {
     let mut cluster = eager_gc_cluster(484);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

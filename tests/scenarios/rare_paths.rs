@@ -33,7 +33,7 @@ fn is_rejection(event: &Event) -> bool {
 }
 
 #[test]
-fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
+fn replication_is_retried_soon_after_transient_rejection() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(600, false);
     cluster.world.crash(c, None);
     cluster.world.inject(Fault::DiskFull(b, 100 * MS));
@@ -46,7 +46,7 @@ fn a_replica_that_refuses_a_copy_for_a_moment_gets_it_again_soon() {
 }
 
 #[test]
-fn a_replica_that_refuses_a_copy_and_then_dies_gets_a_fallback() {
+fn fallback_replaces_replica_that_rejects_write_and_crashes() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(601, true);
     let uses_fallback = |event: &Event| matches!(event, Event::FallbackUsed { .. });
     cluster.world.inject(Fault::DiskFull(b, 100 * MS));
@@ -64,7 +64,7 @@ fn a_replica_that_refuses_a_copy_and_then_dies_gets_a_fallback() {
 }
 
 #[test]
-fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
+fn last_replica_with_low_disk_forwards_write_to_fallback() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(602, true);
     cluster.world.crash(b, None);
     cluster.world.crash(c, None);
@@ -80,7 +80,7 @@ fn the_last_replica_hands_a_write_to_a_fallback_if_it_has_no_space() {
 
 /// A sloppy read that succeeds while a replica is dead must not fail because that replica has started.
 #[test]
-fn a_fallback_answers_for_a_replica_that_is_back_but_incomplete() {
+fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(603, true);
     let (op, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
@@ -95,7 +95,7 @@ fn a_fallback_answers_for_a_replica_that_is_back_but_incomplete() {
 }
 
 #[test]
-fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
+fn wiped_node_rejects_local_reads_after_second_restart() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(604, false);
     cluster.put(a, KEY, None);
     cluster.wait(1_000);
@@ -121,7 +121,7 @@ fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
 
 /// After a majority of replicas has answered a read, no later read shows older data, whichever nodes it asks.
 #[test]
-fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
+fn read_waits_for_read_repair_despite_pending_fallback() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(605, true);
     cluster.world.network.set_cut(a, b, true);
     let (op, _) = cluster.put(a, KEY, None);
@@ -140,7 +140,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
+fn transfer_completes_when_pages_exceed_in_flight_key_limit() {
     let mut options = Options::fault_free(606);
     options.spare = 1;
     options.workload.keys = 1_500;
@@ -159,7 +159,7 @@ fn a_transfer_ends_although_its_pages_exceed_the_limit_of_keys_in_progress() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_join_resumes_within_its_transfers_after_a_restart() {
+fn join_resumes_transfers_after_restart() {
     let mut options = Options::fault_free(608);
     options.spare = 1;
     options.workload.keys = 500;
@@ -188,7 +188,7 @@ fn a_join_resumes_within_its_transfers_after_a_restart() {
 /// ring, learns that it had left, and quarantines its records. It must store the writes that have
 /// waited for the new ring only after that quarantine.
 #[test]
-fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
+fn rejoining_node_does_not_quarantine_postponed_writes() {
     let mut options = Options::fault_free(607);
     options.nodes = 4;
     options.workload.keys = 100;
@@ -218,7 +218,7 @@ fn a_node_that_rejoins_does_not_quarantine_the_writes_that_waited_for_it() {
 }
 
 #[test]
-fn coordinator_that_becomes_a_replica_does_not_count_its_own_hint_as_a_primary_copy() {
+fn coordinator_turned_replica_does_not_count_own_hint_as_primary() {
     let (mut cluster, replicas) = cluster_and_replicas(640, true);
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
     let (fallback, other) = (others[1], others[0]);

@@ -46,7 +46,7 @@ fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
 #[test]
 #[expect(clippy::print_stdout, reason = "who measures wants to see it")]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_large_value_is_sent_once_or_not_at_all() {
+fn read_transfers_large_value_at_most_once() {
     for (at_owner, location) in [(true, "an owner"), (false, "another node")] {
         for r in [1, 2, 3] {
             let before = read_response_bytes(u32::MAX, at_owner, r);
@@ -62,7 +62,7 @@ fn a_large_value_is_sent_once_or_not_at_all() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_version_that_the_whole_record_lacks_is_asked_for() {
+fn read_fetches_version_known_only_from_digest() {
     for seed in 62..66 {
         let mut cluster = new_cluster(seed);
         let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
@@ -80,7 +80,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
+fn hedged_read_bypasses_briefly_slow_replica() {
     for slow in [1, 2] {
         let mut cluster = new_cluster(60);
         let [a, b] = [0, slow].map(|position| cluster.owner(KEY, position));
@@ -101,7 +101,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_for_once() {
 }
 
 #[test]
-fn a_version_that_was_replaced_is_not_asked_for() {
+fn read_does_not_fetch_superseded_version() {
     let mut cluster = new_cluster(66);
     let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let (_, response) = cluster.put_large(a, KEY, None, LARGE_BYTES);
@@ -119,7 +119,7 @@ fn a_version_that_was_replaced_is_not_asked_for() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_damaged_record_is_read_from_the_others() {
+fn corrupt_record_is_read_from_other_replicas() {
     for seed in 67..71 {
         let mut cluster = new_cluster(seed);
         let a = cluster.owner(KEY, 0);
@@ -134,7 +134,7 @@ fn a_damaged_record_is_read_from_the_others() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_listing_that_is_cut_by_bytes_has_every_key() {
+fn listing_paginated_by_byte_limit_returns_every_key() {
     let mut options = Options::fault_free(71);
     options.workload.keys = 24;
     options.limits.listing_bytes_max = 1 << 20;

@@ -28,7 +28,7 @@ fn with_rebuilt_node(mut options: Options) -> TestCluster {
 }
 
 #[test]
-fn a_rebuilt_node_stores_what_it_acknowledges_and_pulls_what_it_gains() {
+fn rebuilt_node_stores_acked_writes_and_pulls_new_ranges() {
     let mut cluster = with_rebuilt_node(Options::fault_free(1));
     for key in 0..KEYS {
         cluster.put(1, key, None);
@@ -40,7 +40,7 @@ fn a_rebuilt_node_stores_what_it_acknowledges_and_pulls_what_it_gains() {
 }
 
 #[test]
-fn a_rebuilt_node_completes_the_majority_of_a_strong_key() {
+fn rebuilt_node_counts_towards_strong_key_majority() {
     let mut options = Options::fault_free(2);
     options.nodes = 3;
     options.strong.clients = 2;

@@ -140,7 +140,7 @@ impl RestoreFixture {
 }
 
 #[test]
-fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
+fn restore_needs_current_context_and_applies_once() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
         let mut key = RestoreFixture::new(
             mode,
@@ -188,7 +188,7 @@ fn a_restore_replaces_only_what_it_has_read_and_is_applied_once() {
 }
 
 #[test]
-fn equal_restores_on_both_sides_of_a_partition_count_once() {
+fn identical_restores_across_network_partition_apply_once() {
     for mode in EVENTUAL_MODES {
         let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
         let mut key = RestoreFixture::new(
@@ -218,7 +218,7 @@ fn equal_restores_on_both_sides_of_a_partition_count_once() {
 }
 
 #[test]
-fn a_restore_in_a_page_is_applied_once_when_it_is_repeated_in_a_page_or_alone() {
+fn batched_restore_applies_once_when_retried() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
         let mut key = RestoreFixture::new(
             mode,

@@ -179,7 +179,7 @@ fn exceeded_limit(response: Result<WriteReply, ErrorBody>) -> Option<Limit> {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_retry_has_one_effect_however_many_writes_came_between() {
+fn retry_applies_once_despite_many_intervening_writes() {
     for mode in MODES {
         let mut key = RetryFixture::new(mode, 0);
         let [applied, lost] = [10_000, 100_000].map(|value| {
@@ -210,7 +210,7 @@ fn a_retry_has_one_effect_however_many_writes_came_between() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
+fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
     for mode in MODES {
         let mut key = RetryFixture::new(mode, 0);
         let id = key.next_op_id(0);
@@ -238,7 +238,7 @@ fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
+fn slow_clock_does_not_evict_own_op_ids_early() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     key.write_many(100);
     key.restart_with_skewed_clocks(-3_600_000);
@@ -252,7 +252,7 @@ fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
 }
 
 #[test]
-fn a_retry_is_recognised_after_all_clocks_were_set_back() {
+fn retry_is_deduplicated_after_clocks_are_set_back() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     key.cluster.world.set_clocks(240_000);
     key.cluster.wait(5_000);
@@ -267,7 +267,7 @@ fn a_retry_is_recognised_after_all_clocks_were_set_back() {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
+fn slow_clock_does_not_report_new_op_id_as_forgotten() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     let forgotten = key.uuid_v7_write(0, 1);
     key.send(0, &forgotten).unwrap();
@@ -281,7 +281,7 @@ fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
 }
 
 #[test]
-fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
+fn increment_on_fast_clock_takes_time_from_op_id() {
     let mut key = RetryFixture::new(Mode::Counter, 0);
     key.restart_with_skewed_clocks(240_000);
     let increment = key.uuid_v7_write(0, 1);
@@ -296,7 +296,7 @@ fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
 }
 
 #[test]
-fn a_date_in_the_future_is_refused_with_the_time() {
+fn future_dated_write_is_rejected_with_cluster_time() {
     for mode in MODES {
         let mut key = RetryFixture::new(mode, 0);
         let id = key.next_op_id(3_000);
@@ -318,7 +318,7 @@ fn a_date_in_the_future_is_refused_with_the_time() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
+fn client_clock_skew_affects_neither_order_expiry_nor_retries() {
     for mode in MODES {
         for skew_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {
             let mut key = RetryFixture::new(mode, 20_000);
@@ -341,7 +341,7 @@ fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
 }
 
 #[test]
-fn an_old_date_makes_a_key_forget_no_other_write() {
+fn old_op_id_date_does_not_backdate_record() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     let id = key.next_op_id(-3_600_000);
     let began_ms = unix_ms(key.cluster.world.now);
@@ -351,7 +351,7 @@ fn an_old_date_makes_a_key_forget_no_other_write() {
 }
 
 #[test]
-fn only_a_recorded_refusal_is_definite() {
+fn condition_failure_is_definite_only_if_recorded() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut key = RetryFixture::new(mode, 0);
         key.write_many(1);

@@ -42,7 +42,7 @@ fn check_all_keys(cluster: &mut TestCluster, through: &[usize]) {
 /// before it, in each step, through old, new and leaving members.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
+fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
     let mut cluster = with_spares(11);
     let all = [0, 1, 2, 3, 4, 5, 6];
     check_all_keys(&mut cluster, &all[..5]);
@@ -69,7 +69,7 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
 
 /// The joining nodes hear only from one member, which has no copy of the keys that it reads.
 #[test]
-fn a_majority_read_leaves_its_result_on_the_new_owners_too() {
+fn quorum_read_repairs_new_owners_during_ring_change() {
     let mut options = Options::fault_free(12);
     options.spare = 2;
     options.workload.keys = 60;
@@ -110,7 +110,7 @@ fn a_majority_read_leaves_its_result_on_the_new_owners_too() {
 /// A joining node without its data counts for no read, and replaces no
 /// replica's acknowledgement. The change is aborted, the node is gone, and no data is missing.
 #[test]
-fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody() {
+fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     let mut cluster = with_spares(13);
     let members = [0, 1, 2, 3, 4];
     check_all_keys(&mut cluster, &members);
@@ -137,7 +137,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
 /// records. It ends when the member returns, or is aborted through any other node.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
+fn leave_of_crashed_node_waits_for_restart_or_abort() {
     for (seed, comes_back) in [(381, true), (382, false)] {
         let mut cluster = with_spares(seed);
         let others = [0, 1, 2, 3];
@@ -172,7 +172,7 @@ fn a_leaver_that_dies_on_the_way_is_waited_for_or_stays_a_member() {
 /// change, or a second commit does, without waiting for that node's return.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
+fn ring_change_continues_after_coordinator_crash() {
     let mut resumed = 0;
     for after in [0, 1, 2, 3, 4, 6, 8, 12, 20, 50, 100, 200, 400] {
         let mut cluster = with_spares(3_700 + after);
@@ -209,7 +209,7 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
 /// node.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_change_is_aborted_through_any_other_node_when_the_first_is_dead() {
+fn any_node_can_abort_ring_change_after_coordinator_crash() {
     for other in 1..5 {
         let mut cluster = with_spares(3_750);
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
@@ -236,7 +236,7 @@ fn a_change_is_aborted_through_any_other_node_when_the_first_is_dead() {
 /// just restarted.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn every_node_soon_knows_that_a_change_is_over() {
+fn all_nodes_promptly_report_ring_change_completion() {
     for seed in 3_800..3_810 {
         let mut cluster = with_spares(seed);
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
@@ -279,7 +279,7 @@ fn split_network(cluster: &mut TestCluster, side: &[usize]) {
 /// Two changes are committed on the two sides of a partition. The majority's
 /// change succeeds, the minority's operator gets an error, and there is one history.
 #[test]
-fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
+fn only_majority_side_commits_ring_change_in_network_partition() {
     let mut cluster = with_spares(37);
     let lost = cluster.stage(0, &[(NodeChange::Weight, 0)]);
     cluster
@@ -331,7 +331,7 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
 /// and begin to agree on another change.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
+fn ring_change_vote_survives_voter_restart() {
     let mut alone = 0;
     for pause in 4..14 {
         let mut cluster = TestCluster::new(3_950 + pause);
@@ -382,7 +382,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
 /// Three owners are replaced, one after the other, at each place of the preference
 /// list. Reads always show the last write.
 #[test]
-fn each_owner_is_replaced_in_turn_and_reads_follow_writes_all_the_while() {
+fn reads_see_latest_write_while_each_owner_is_replaced() {
     let mut options = Options::fault_free(14);
     options.nodes = 3;
     options.spare = 1;
@@ -429,7 +429,7 @@ fn join_duration_ms(delay_ms: u64) -> u64 {
 /// round trips longer.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn distance_does_not_slow_a_join_down() {
+fn network_latency_barely_slows_join() {
     let near = join_duration_ms(0);
     let far = join_duration_ms(20);
     eprintln!("{near} ms, and {far} ms with a delay");
@@ -447,7 +447,7 @@ fn leave_until_switched(cluster: &mut TestCluster, leaver: usize) {
 }
 
 #[test]
-fn a_leaver_deletes_a_record_that_was_damaged_too_late_for_a_repair() {
+fn leaving_node_deletes_record_corrupted_after_transfer() {
     let mut cluster = with_spares(31);
     check_all_keys(&mut cluster, &[0, 1, 2]);
     let leaver = cluster.owner(0, 0);
@@ -461,7 +461,7 @@ fn a_leaver_deletes_a_record_that_was_damaged_too_late_for_a_repair() {
 
 /// A query removes a stale entry only from the nodes that it asks, and none asks a node that has left.
 #[test]
-fn a_leaver_deletes_its_stale_index_entries() {
+fn leaving_node_deletes_stale_index_entries() {
     let mut options = Options::fault_free(32);
     options.workload.keys = KEYS as usize;
     options.data.indexed = true;
@@ -492,7 +492,7 @@ fn a_leaver_deletes_its_stale_index_entries() {
 /// The joiner's store has room for a few of a page's records at a time.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_join_ends_although_the_store_refuses_most_of_each_page() {
+fn join_completes_despite_store_backpressure() {
     let mut options = Options::fault_free(33);
     options.spare = 1;
     options.limits.store_bytes_max = 2_000;
@@ -506,7 +506,7 @@ fn a_join_ends_although_the_store_refuses_most_of_each_page() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_trees_follow_the_size_of_the_ring_and_still_repair() {
+fn merkle_trees_resize_with_ring_and_still_repair() {
     let mut options = Options::fault_free(12);
     options.spare = 2;
     options.workload.keys = KEYS as usize;
@@ -564,7 +564,7 @@ fn filled_cluster() -> TestCluster {
 /// actor to the version vector, so the replicas would no longer agree.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_ring_change_sends_each_record_once_to_each_new_owner() {
+fn ring_change_sends_each_record_once_per_new_owner() {
     for change in [
         StagedChange::Join {
             nodes: vec!["n6".to_owned()],

@@ -20,7 +20,7 @@ fn unreachable_count(cluster: &TestCluster, by: usize) -> usize {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn an_idle_node_costs_about_the_same_among_forty_as_among_ten() {
+fn idle_traffic_per_node_is_similar_at_10_and_40_nodes() {
     let [small, large] =
         [10, 40].map(|nodes| TestCluster::with_options(Options::large(700, nodes, 0)).idle_cost());
     assert!(large.messages < 1.2 * small.messages, "{small:?} {large:?}");
@@ -29,7 +29,7 @@ fn an_idle_node_costs_about_the_same_among_forty_as_among_ten() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_tenth_of_the_members_is_replaced_under_load() {
+fn tenth_of_members_can_be_replaced_under_load() {
     let mut cluster = TestCluster::with_options(Options::large(701, NODES, 3));
     cluster.replace_members();
     assert!(cluster.reports_change_done(0));
@@ -39,7 +39,7 @@ fn a_tenth_of_the_members_is_replaced_under_load() {
 /// Gossip needs much longer to declare most members down, because a node that nobody answers doubts itself.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn an_idle_node_soon_notices_that_it_is_cut_off_from_all_and_that_they_are_back() {
+fn idle_node_promptly_detects_isolation_and_heal() {
     let mut cluster = TestCluster::with_options(Options::large(702, NODES, 0));
     cluster.wait(40_000);
     cluster.world.isolate(0);
@@ -53,7 +53,7 @@ fn an_idle_node_soon_notices_that_it_is_cut_off_from_all_and_that_they_are_back(
 /// Each further peer costs two handshakes, which a slow node can afford least.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_short_silence_of_one_node_does_not_connect_it_to_all_others() {
+fn briefly_isolated_node_does_not_connect_to_all_peers() {
     let mut cluster = TestCluster::with_options(Options::large(706, 2 * NODES, 0));
     cluster.wait(60_000);
     let since = cluster.world.now;
@@ -74,7 +74,7 @@ fn a_short_silence_of_one_node_does_not_connect_it_to_all_others() {
 /// Gossip reaches the replica through others, so only heartbeats can tell.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
+fn requests_detect_cut_link_between_non_neighbours() {
     let mut cluster = TestCluster::with_options(Options::large(703, NODES, 0));
     cluster.wait(40_000);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
@@ -99,7 +99,7 @@ fn requests_find_a_partial_partition_between_nodes_that_are_no_neighbours() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_time_follows_clocks_that_are_all_corrected() {
+fn cluster_time_follows_correction_of_all_clocks() {
     const HOUR_MS: i64 = 3_600_000;
     let mut cluster = TestCluster::with_options(Options::large(704, NODES, 0));
     cluster.wait(40_000);
@@ -132,7 +132,7 @@ fn uninvolved_members(cluster: &mut TestCluster) -> Vec<usize> {
 /// The node returns with the old ring, whose owners must not give it an old value.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up() {
+fn ring_change_completes_without_uninvolved_node() {
     let mut options = Options::large(705, NODES, 1);
     options.sloppy = false;
     let mut cluster = TestCluster::with_options(options);
@@ -174,7 +174,7 @@ fn a_change_ends_without_a_node_that_has_no_part_in_it_and_that_node_catches_up(
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_change_waits_for_a_former_owner() {
+fn ring_change_waits_for_former_owner() {
     let mut cluster = TestCluster::with_options(Options::large(706, NODES, 0));
     let leaver = cluster.owner(KEY, 0).max(cluster.owner(KEY, 1));
     let by = (leaver + 1) % NODES;
@@ -190,7 +190,7 @@ fn a_change_waits_for_a_former_owner() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_first_status_after_a_new_epoch_has_the_report_of_every_member() {
+fn first_status_after_new_epoch_includes_every_member() {
     let mut cluster = TestCluster::with_options(Options::large(707, NODES, 0));
     cluster.fill_bucket(0, "b", 3, 0);
     cluster.wait(10_000);

@@ -8,7 +8,7 @@ use super::KEY;
 /// With r = 1, a replica that missed a write answers from its own copy. A reader that has seen the
 /// write gets the answer of another replica, or an error.
 #[test]
-fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
+fn session_read_never_returns_older_value() {
     let mut cluster = TestCluster::new(61);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -34,7 +34,7 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
 
 /// A deleted key stays deleted for a reader that has seen the delete.
 #[test]
-fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
+fn session_read_never_returns_deleted_value() {
     let mut cluster = TestCluster::new(62);
     let a = cluster.owner(KEY, 0);
     let c = cluster.owner(KEY, 2);
@@ -57,7 +57,7 @@ fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
 /// A write that is cancelled while its coordinator still asks other replicas was certainly not
 /// applied.
 #[test]
-fn a_write_cancelled_before_it_is_minted_is_not_applied() {
+fn write_cancelled_before_dot_allocation_is_not_applied() {
     let mut cluster = TestCluster::new(63);
     let a = cluster.owner(KEY, 0);
     cluster.put(a, KEY, None);
@@ -78,7 +78,7 @@ fn a_write_cancelled_before_it_is_minted_is_not_applied() {
 
 /// Once the coordinator has minted a write's dot, the write completes even if the client cancels it.
 #[test]
-fn a_write_cancelled_too_late_is_applied() {
+fn write_cancelled_after_dot_allocation_is_applied() {
     let mut cluster = TestCluster::new(64);
     let a = cluster.owner(KEY, 0);
     cluster.wait(1_000);

@@ -113,7 +113,7 @@ fn stage_placement(cluster: &mut TestCluster, name: &str, counts: &str) {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_write_waits_for_no_other_site_and_crosses_once() {
+fn write_acks_locally_and_crosses_to_other_site_once() {
     let mut options = options("eu=3,us=3", "eu=3");
     // A write that the client sends twice crosses twice.
     options.workload.retry_after_ack = 0;
@@ -132,7 +132,7 @@ fn a_write_waits_for_no_other_site_and_crosses_once() {
 }
 
 #[test]
-fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_partition() {
+fn all_sites_write_takes_one_round_trip_or_fails_fast() {
     let mut cluster = two_sites();
     // The oracles of the usual bucket would not know these writes.
     let (error, took) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
@@ -152,7 +152,7 @@ fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_part
 }
 
 #[test]
-fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without() {
+fn all_sites_write_error_names_unreachable_site() {
     let mut cluster = two_sites();
     cluster.world.cut_site(0, true, true);
     cluster.wait(10_000);
@@ -174,7 +174,7 @@ fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without(
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn each_site_works_alone_after_all_its_nodes_have_restarted() {
+fn partitioned_site_serves_after_full_restart() {
     for (lww, strong_counts, agrees) in [(false, "eu=3", true), (true, "eu=3,us=2", false)] {
         let mut options = options("eu=3,us=3", strong_counts);
         options.lww = lww;
@@ -208,7 +208,7 @@ fn each_site_works_alone_after_all_its_nodes_have_restarted() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_session_finds_in_another_site_what_its_own_lacks() {
+fn session_read_falls_back_to_other_site() {
     let mut cluster = two_sites();
     let (op, response) = cluster.put(EU, 0, None);
     assert!(cluster.world.record(US, 0).is_none());
@@ -224,14 +224,14 @@ fn a_session_finds_in_another_site_what_its_own_lacks() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
+fn site_catches_up_within_seconds_after_network_partition() {
     assert_catches_up(two_sites());
 }
 
 /// With a read for each leaf, no node could list a full batch before its peer gives up.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn sites_with_slow_disks_catch_up_too() {
+fn site_with_slow_disks_catches_up_after_network_partition() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.disk.read_mean = 20 * MS;
     assert_catches_up(TestCluster::with_options(options));
@@ -256,7 +256,7 @@ fn assert_catches_up(mut cluster: TestCluster) {
 }
 
 #[test]
-fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind() {
+fn site_lag_survives_restart_during_network_partition() {
     let mut cluster = two_sites();
     cluster.wait(60_000);
     cluster.world.cut_site(0, true, true);
@@ -276,7 +276,7 @@ fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind(
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
+fn new_site_forwards_reads_until_transfer_completes() {
     let mut cluster = TestCluster::with_options(options("eu=3", "eu=3"));
     let (first, _) = cluster.put(US, 0, None);
     assert!((US..6).all(|node| cluster.world.record(node, 0).is_none()));
@@ -303,7 +303,7 @@ fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_lost_site_is_given_up_with_its_placement_also_during_a_change() {
+fn lost_site_can_be_force_removed_in_any_ring_phase() {
     for phase in [Phase::Stable, Phase::Moving, Phase::Switched] {
         remove_lost_site(phase);
     }
@@ -338,7 +338,7 @@ fn remove_lost_site(phase: Phase) {
 }
 
 #[test]
-fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
+fn site_removal_can_be_repeated_after_another_node_dies() {
     let mut options = sized_options(&[5, 3], "eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -368,7 +368,7 @@ fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
 }
 
 #[test]
-fn a_feed_follows_its_own_site_also_in_a_network_partition() {
+fn feed_follows_local_site_during_network_partition() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;
     let mut cluster = TestCluster::with_options(options);
@@ -403,7 +403,7 @@ fn a_feed_follows_its_own_site_also_in_a_network_partition() {
 }
 
 #[test]
-fn copies_in_another_site_do_not_make_up_for_the_own() {
+fn remote_acks_do_not_count_for_local_quorum() {
     let mut cluster = two_sites();
     (EU + 1..US).for_each(|node| cluster.world.crash(node, None));
     assert!(cluster.put(EU, 0, None).1.code().is_some());
@@ -411,7 +411,7 @@ fn copies_in_another_site_do_not_make_up_for_the_own() {
 }
 
 #[test]
-fn the_answer_of_a_relay_counts_only_for_itself() {
+fn relay_ack_does_not_count_for_its_whole_site() {
     let mut cluster = two_sites();
     (US + 1..6).for_each(|node| cluster.world.crash(node, None));
     let (error, _) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
@@ -419,7 +419,7 @@ fn the_answer_of_a_relay_counts_only_for_itself() {
 }
 
 #[test]
-fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
+fn all_sites_read_sees_unreplicated_remote_write() {
     let mut cluster = two_sites();
     let writer = cluster.owner(0, 0);
     (US..6).for_each(|node| cluster.world.network.set_cut(writer, node, true));
@@ -431,7 +431,7 @@ fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
 }
 
 #[test]
-fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
+fn delayed_relay_write_does_not_resurrect_purged_value() {
     let mut cluster = eager_gc_cluster();
     let first = cluster.owner(0, 0);
     let writer = cluster.owner(0, 1);
@@ -448,7 +448,7 @@ fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_tombstone_stays_while_a_site_is_cut_off() {
+fn gc_waits_for_partitioned_site() {
     let mut cluster = eager_gc_cluster();
     let (_, response) = cluster.put(EU, 0, None);
     cluster.wait(200);
@@ -462,7 +462,7 @@ fn a_tombstone_stays_while_a_site_is_cut_off() {
 }
 
 #[test]
-fn a_site_without_a_fallback_borrows_none() {
+fn hints_are_never_stored_in_remote_site() {
     let mut cluster = TestCluster::with_options(sized_options(&[3, 4], "eu=3,us=3", "eu=3"));
     cluster.world.crash(EU + 1, None);
     cluster.wait(4_000);
@@ -472,7 +472,7 @@ fn a_site_without_a_fallback_borrows_none() {
 }
 
 #[test]
-fn a_transfer_to_a_new_site_leaves_out_the_buckets_that_stay() {
+fn transfer_to_new_site_skips_buckets_not_placed_there() {
     let mut options = options("eu=3", "eu=3");
     options.strong.clients = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -485,7 +485,7 @@ fn a_transfer_to_a_new_site_leaves_out_the_buckets_that_stay() {
 }
 
 #[test]
-fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
+fn strong_write_in_network_partition_needs_site_with_most_owners() {
     let mut options = options("eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -500,7 +500,7 @@ fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
 
 /// The site cannot tell an abort from a forced commit that has given its strong keys to the other site.
 #[test]
-fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
+fn site_that_missed_abort_rejects_strong_writes_until_heal() {
     let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
     options.strong.clients = 1;
     options.strong.timeout_ms = 3_000;
@@ -528,7 +528,7 @@ fn a_site_that_misses_an_abort_refuses_strong_keys_until_the_network_heals() {
 }
 
 #[test]
-fn writes_in_the_home_site_stay_local_whoever_has_written_before() {
+fn strong_writes_in_home_site_stay_local_after_remote_write() {
     let mut options = options("eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -543,7 +543,7 @@ fn writes_in_the_home_site_stay_local_whoever_has_written_before() {
 }
 
 #[test]
-fn a_node_knows_in_which_buckets_it_has_a_quorum() {
+fn node_reports_quorum_availability_per_bucket() {
     let has_quorum = |cluster: &TestCluster, bucket| {
         [EU, US].map(|node| {
             let machine = cluster.world.processes[node].machine.as_ref();
@@ -585,7 +585,7 @@ fn isolate(cluster: &mut TestCluster, node: usize) {
 }
 
 #[test]
-fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
+fn raising_n_raises_r_to_keep_quorum_overlap() {
     let mut cluster = with_staged_n(1, 2, "eu=3");
     cluster.world.probe_overlap();
     cluster.wait(2_000);
@@ -604,7 +604,7 @@ fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
 
 /// The node that has missed the switch reads its own copy alone, so every write must still reach it.
 #[test]
-fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
+fn write_needs_old_quorum_while_n_shrinks() {
     let mut cluster = with_staged_n(1, 3, "eu=2");
     let digest = cluster.plan_digest(EU).expect("a plan");
     cluster.start_ring(EU, commit(&digest));
@@ -629,7 +629,7 @@ fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere() {
+fn wait_converged_ends_under_load_once_earlier_writes_replicate() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.anti_entropy.interval = Duration::from_secs(30);
     let mut cluster = TestCluster::with_options(options);
@@ -650,7 +650,7 @@ fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere
 }
 
 #[test]
-fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
+fn strong_write_needs_new_majority_while_n_grows() {
     let mut options = sized_options(&[5], "eu=3", "eu=3");
     options.strong.clients = 1;
     let mut cluster = TestCluster::with_options(options);
@@ -680,7 +680,7 @@ fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
 }
 
 #[test]
-fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
+fn node_registered_only_in_its_site_does_not_vote_on_ring() {
     let mut cluster = two_sites();
     let restarted = EU + 1;
     for node in US..6 {
@@ -698,7 +698,7 @@ fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
+fn site_loss_loses_only_writes_not_yet_replicated() {
     let mut cluster = TestCluster::with_options(sized_options(&[4, 3], "eu=3,us=3", "eu=3"));
     let (crossed, _) = cluster.put(6, 0, None);
     cluster.wait(200);
@@ -713,7 +713,7 @@ fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
+fn cluster_recovers_from_site_loss_during_ring_change() {
     for phase in [Phase::Moving, Phase::Switched] {
         let mut options = sized_options(&[4, 3], "eu=3,us=3", "eu=3");
         options.workload.keys = 10;
@@ -730,7 +730,7 @@ fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
 }
 
 #[test]
-fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
+fn strong_feed_ignores_sites_without_its_bucket() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;
     options.strong.clients = 1;
@@ -756,7 +756,7 @@ fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
 /// Each start compares the stored Merkle hashes with the records.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_write_that_outlasts_a_change_of_placement_leaves_the_right_hash_on_disk() {
+fn write_during_placement_change_stores_correct_merkle_hash() {
     let mut cluster = TestCluster::with_options(sized_options(&[3], "eu=3", "eu=3"));
     cluster.put(EU, 0, None);
     cluster.wait(3_000);

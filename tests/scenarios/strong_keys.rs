@@ -180,7 +180,7 @@ fn forced_commit(digest: &str) -> RingRequest {
 /// its new owners are up. It does not matter how many of them join or leave.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn members_that_join_or_leave_vote_in_both_steps() {
+fn joining_and_leaving_members_vote_in_both_ring_change_phases() {
     let changes: [(usize, &[(NodeChange, usize)]); 5] = [
         (3, &[(NodeChange::Join, 3)]),
         (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]),
@@ -221,7 +221,7 @@ fn members_that_join_or_leave_vote_in_both_steps() {
 /// change, the old and the new ring each use their own size.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
+fn ring_smaller_than_n_serves_strong_keys_and_grows() {
     for (members, n) in [(1, 3), (2, 3), (1, 5), (2, 5)] {
         let joins: Vec<_> = (members..3).map(|node| (NodeChange::Join, node)).collect();
         let mut logs = AppendLogs::with_ring_change(13, members, n, &joins);
@@ -240,7 +240,7 @@ fn a_ring_with_fewer_members_than_replicas_serves_and_grows() {
 /// write before reads switch to that ring, not only when the leaving members hand over their records.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
+fn shrinking_ring_pulls_missed_writes_before_reads_switch() {
     for (members, n, stay) in [(3, 3, 1), (5, 5, 3)] {
         let mut options = Options::fault_free(14);
         options.nodes = members;
@@ -285,7 +285,7 @@ fn members_that_stay_in_a_shrinking_ring_pull_what_they_have_missed() {
 /// The operator gives up one of two members as lost. Both had accepted every write, so the other
 /// member continues alone.
 #[test]
-fn the_last_member_of_two_serves_when_the_other_is_given_up() {
+fn survivor_of_two_members_serves_after_forced_removal() {
     let mut logs = AppendLogs::with_ring_change(15, 1, 3, &[(NodeChange::Join, 1)]);
     logs.cluster.wait_until_settled();
     logs.check_all_keys(Phase::Stable);
@@ -313,7 +313,7 @@ fn the_last_member_of_two_serves_when_the_other_is_given_up() {
 /// a new ring epoch. The member then copies all data again, and is complete when the ring change ends.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_joining_member_that_loses_its_directory_is_named_anew() {
+fn joining_member_wiped_after_voting_registers_new_data_dir() {
     for n in [1, 3] {
         let mut logs = AppendLogs::with_ring_change(7, 3, n, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]);
         logs.crash_and_wait(1);
@@ -342,7 +342,7 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
 /// tombstones can be collected again.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_node_that_is_lost_during_a_change_is_given_up() {
+fn node_lost_during_ring_change_can_be_removed() {
     // None of these nodes proposes the step that switches reads to the new ring, so each can die before it
     // has heard of that step.
     let stays = 3;
@@ -381,7 +381,7 @@ fn a_node_that_is_lost_during_a_change_is_given_up() {
 /// Most members die for good while data moves. A forced commit aborts the ring change, and removes them.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
+fn majority_lost_during_ring_change_can_be_force_removed() {
     let mut logs = AppendLogs::with_ring_change(10, 4, 3, &[(NodeChange::Join, 4)]);
     logs.crash_and_wait(2);
     logs.check_all_keys(Phase::Moving);
@@ -406,7 +406,7 @@ fn a_majority_that_is_lost_during_a_change_is_given_up_by_force() {
 /// to start again.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn members_restart_without_the_nodes_of_the_previous_ring() {
+fn members_restart_without_nodes_of_previous_ring() {
     for verb in [NodeChange::Leave, NodeChange::Join] {
         let members = if verb == NodeChange::Leave { 6 } else { 3 };
         let mut logs = AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
@@ -432,7 +432,7 @@ fn members_restart_without_the_nodes_of_the_previous_ring() {
 /// back into the ring.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn dead_nodes_are_given_up_one_after_the_other() {
+fn dead_nodes_can_be_removed_consecutively() {
     // In the smaller ring, the two dead nodes are half of the members, so the commit needs force.
     for (members, force) in [(5, false), (4, true)] {
         let mut logs = AppendLogs::with_ring_change(12, members, 3, &[(NodeChange::Weight, 0)]);
@@ -458,7 +458,7 @@ fn dead_nodes_are_given_up_one_after_the_other() {
 
 /// A node learns from its reads how long each owner takes to answer.
 #[test]
-fn reads_keep_away_from_a_slow_owner() {
+fn strong_reads_avoid_slow_owner() {
     for slow in [1, 2] {
         let mut options = Options::fault_free(13);
         options.nodes = 3;
@@ -482,7 +482,7 @@ fn reads_keep_away_from_a_slow_owner() {
 
 /// With one owner for each key, only a proposer can refuse. Its operator must see that in the metrics.
 #[test]
-fn a_proposer_reports_the_limit_for_which_it_refuses() {
+fn proposer_reports_limit_that_caused_rejection() {
     let mut options = Options::fault_free(14);
     options.limits.store_bytes_max = 1;
     let mut cluster = AppendLogs::with(options, 1).cluster;
@@ -506,7 +506,7 @@ fn a_proposer_reports_the_limit_for_which_it_refuses() {
 
 /// The replica that reads have preferred stops, and no write has measured it.
 #[test]
-fn a_strong_read_is_hedged_after_the_usual_time_of_its_replica() {
+fn strong_read_is_hedged_when_preferred_replica_pauses() {
     let mut cluster = TestCluster::new(460);
     cluster.fill_bucket(0, BUCKET, 3, 1);
     let token = Token::of(cluster.config().ring.seed(), BUCKET, b"0");

@@ -87,7 +87,7 @@ fn assert_fully_replicated(mut cluster: TestCluster) {
 }
 
 #[test]
-fn an_unopenable_store_is_rebuilt_once_all_other_replicas_are_up() {
+fn unopenable_store_is_rebuilt_once_other_replicas_are_up() {
     let mut cluster = filled_cluster(1, 3);
     cluster.world.crash(1, None);
     assert_eq!(
@@ -109,7 +109,7 @@ fn an_unopenable_store_is_rebuilt_once_all_other_replicas_are_up() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_while_an_empty_replica_is_not_yet_suspended() {
+fn unopenable_store_is_kept_while_other_replica_is_empty() {
     let mut cluster = filled_cluster(2, 3);
     assert_eq!(start_unopenable(&mut cluster, 1), Ok(()));
     cluster.world.crash(0, None);
@@ -122,7 +122,7 @@ fn an_unopenable_store_is_kept_while_an_empty_replica_is_not_yet_suspended() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_only_for_gaps_in_its_own_ranges() {
+fn unopenable_store_is_kept_only_if_peer_lost_shared_range() {
     let mut cluster = filled_cluster(3, 5);
     let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(0, position));
     cluster.world.lose_block(b, 0);
@@ -136,7 +136,7 @@ fn an_unopenable_store_is_kept_only_for_gaps_in_its_own_ranges() {
 }
 
 #[test]
-fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
+fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
     let mut cluster = filled_cluster(4, 3);
     let process = &mut cluster.world.processes[1];
     process.disk.lose_block(Gap {
@@ -153,7 +153,7 @@ fn a_gap_without_records_does_not_delay_the_rebuild_of_an_unopenable_store() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_during_a_ring_change() {
+fn unopenable_store_is_kept_during_ring_change() {
     let mut cluster = filled_cluster(5, 5);
     let digest = cluster.stage(1, &[(NodeChange::Leave, 4)]);
     cluster.ring_request(1, commit(&digest)).expect("the change begins");
@@ -161,7 +161,7 @@ fn an_unopenable_store_is_kept_during_a_ring_change() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_if_a_bucket_has_one_replica() {
+fn unopenable_store_is_kept_if_bucket_has_one_replica() {
     let mut cluster = filled_cluster(6, 3);
     cluster.fill_bucket(0, "single", 1, 12);
     assert_eq!(
@@ -171,7 +171,7 @@ fn an_unopenable_store_is_kept_if_a_bucket_has_one_replica() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_if_the_others_are_no_majority() {
+fn unopenable_store_is_kept_if_peers_lack_majority() {
     let blocker = RebuildBlocker::NoMajority {
         serving: 1,
         members: 2,
@@ -180,7 +180,7 @@ fn an_unopenable_store_is_kept_if_the_others_are_no_majority() {
 }
 
 #[test]
-fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
+fn unopenable_store_is_kept_if_replica_sends_no_report() {
     let mut cluster = filled_cluster(8, 3);
     let [me, old] = [0, 2].map(|node| cluster.world.processes[node].id);
     let mut responses = collect_member_reports(&mut cluster, 0);
@@ -193,7 +193,7 @@ fn an_unopenable_store_is_kept_if_a_replica_sends_no_report() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn stores_that_fail_at_random_steps_of_other_rebuilds_lose_no_record() {
+fn store_failures_during_other_rebuilds_lose_no_record() {
     let mut outcomes = [0; 2];
     for seed in 0..6 {
         let mut cluster = filled_cluster(seed, 3);

@@ -49,7 +49,7 @@ fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
 }
 
 #[test]
-fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
+fn blind_delete_is_rejected_in_siblings_and_counter_modes() {
     for mode in [Mode::Siblings, Mode::Counter] {
         let delete = WriteRequest {
             value: None,
@@ -81,7 +81,7 @@ fn apply(cluster: &mut TestCluster, update: UpdateKind, op: u8, resent: bool) ->
 }
 
 #[test]
-fn a_member_that_is_added_again_has_one_value() {
+fn repeated_set_add_reads_as_one_value() {
     let mut cluster = with_bucket(Mode::Siblings, true);
     for op in 1..12 {
         let stored = apply(&mut cluster, UpdateKind::Add, op, false);
@@ -118,7 +118,7 @@ fn remove(cluster: &mut TestCluster, seen: GetReply) {
 
 /// The first attempt of an add stays on a node that is cut off. The others apply its retry, and remove it.
 #[test]
-fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
+fn delayed_add_attempt_does_not_revive_removed_set_member() {
     for earlier in [1, 10] {
         let mut cluster = with_bucket(Mode::Siblings, true);
         for op in 1..=earlier {
@@ -141,7 +141,7 @@ fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
 }
 
 #[test]
-fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() {
+fn ttl_renewal_changes_digest_but_loses_to_concurrent_delete() {
     let mut cluster = with_bucket(Mode::Siblings, false);
     apply(&mut cluster, UpdateKind::Set, 1, false);
     let seen = read(&mut cluster, 5);
@@ -159,7 +159,7 @@ fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() 
 
 /// One side removes the first attempt of an add. On the other, its retry meets another add.
 #[test]
-fn an_add_that_no_removal_has_seen_stays() {
+fn set_add_survives_concurrent_remove() {
     let mut cluster = with_bucket(Mode::Siblings, true);
     cluster.world.isolate(4);
     cluster.wait(10_000);
@@ -193,7 +193,7 @@ fn an_add_that_no_removal_has_seen_stays() {
 }
 
 #[test]
-fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() {
+fn strong_patch_honours_conditions_keeps_expiry_and_applies_once() {
     let mut cluster = with_bucket(Mode::Strong, false);
     let patch = |op, resent, text: &'static str| WriteRequest {
         value: Some(text.into()),
@@ -238,7 +238,7 @@ fn a_patch_of_a_strong_key_takes_conditions_keeps_the_expiry_and_applies_once() 
 
 /// A node that has missed a write asks the others before it renews.
 #[test]
-fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
+fn ttl_renewal_revives_no_expired_or_deleted_value() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut cluster = with_bucket(mode, false);
         let put = |cluster: &mut TestCluster, node, update, op, ttl_ms| {
@@ -286,7 +286,7 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
 }
 
 #[test]
-fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
+fn retried_increment_changes_hash_and_is_not_compacted_early() {
     let count = |resent| {
         apply(
             &mut with_bucket(Mode::Counter, false),
@@ -305,7 +305,7 @@ fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
 /// The disk refuses the first of two writes with the same term, and takes the second.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_write_brings_its_entries_although_an_earlier_one_has_them() {
+fn index_entry_is_written_after_earlier_write_of_same_term_fails() {
     for step in 1..20 {
         let mut cluster = with_bucket(Mode::Siblings, false);
         let index = IndexInfo {

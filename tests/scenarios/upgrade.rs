@@ -54,7 +54,7 @@ fn finalized_disk_count(cluster: &TestCluster) -> usize {
 }
 
 #[test]
-fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
+fn finalize_fails_and_names_old_or_unreachable_node() {
     let mut cluster = unfinalized_cluster(7500);
     cluster.put(0, 0, None);
     cluster.world.upgrade.old_nodes.insert(3);
@@ -84,7 +84,7 @@ fn finalizing_names_an_old_or_unreachable_node_and_changes_nothing() {
 }
 
 #[test]
-fn an_interrupted_finalization_is_completed_through_another_node() {
+fn interrupted_finalize_completes_through_another_node() {
     let mut cluster = unfinalized_cluster(7501);
     cluster.world.processes[4].disk.set_full(true);
     let error = finalize(&mut cluster, 0).unwrap_err();
@@ -105,7 +105,7 @@ fn an_interrupted_finalization_is_completed_through_another_node() {
 }
 
 #[test]
-fn finalizing_does_not_wait_for_a_dead_node_whose_return_is_staged() {
+fn finalize_ignores_dead_node_with_staged_join() {
     let mut cluster = unfinalized_cluster(7502);
     cluster.world.crash(4, None);
     cluster.wait(10_000);

@@ -46,7 +46,7 @@ fn put_and_count_zones(cluster: &mut TestCluster, coordinator: usize) -> usize {
 }
 
 #[test]
-fn the_hint_for_an_owner_stays_in_the_zone_of_that_owner() {
+fn hint_is_stored_in_zone_of_its_owner() {
     for position in 0..3 {
         let (mut cluster, owners) = three_zone_cluster(1);
         let down = owners[position];
@@ -59,7 +59,7 @@ fn the_hint_for_an_owner_stays_in_the_zone_of_that_owner() {
 }
 
 #[test]
-fn owners_that_have_just_crashed_are_replaced_in_other_zones_than_the_coordinators() {
+fn fallbacks_for_crashed_owners_avoid_coordinator_zone() {
     let (mut cluster, [a, b, c]) = three_zone_cluster(2);
     cluster.world.crash(b, None);
     cluster.world.crash(c, None);
@@ -69,7 +69,7 @@ fn owners_that_have_just_crashed_are_replaced_in_other_zones_than_the_coordinato
 }
 
 #[test]
-fn while_a_zone_is_down_a_write_waits_for_the_second_zone_but_not_for_ever() {
+fn write_waits_bounded_time_for_second_zone() {
     let (mut cluster, [a, b, c]) = three_zone_cluster(3);
     cluster.world.crash(c, None);
     cluster.world.crash(zone_peer(c), None);
@@ -95,7 +95,7 @@ fn while_a_zone_is_down_a_write_waits_for_the_second_zone_but_not_for_ever() {
 }
 
 #[test]
-fn reads_find_the_hints_while_all_owners_are_down() {
+fn reads_find_hints_while_all_owners_are_down() {
     let (mut cluster, owners) = three_zone_cluster(4);
     for owner in owners {
         cluster.world.crash(owner, None);

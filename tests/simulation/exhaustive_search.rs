@@ -25,41 +25,41 @@ fn assert_no_violation(reports: &Reports) {
 }
 
 #[test]
-fn without_rule_0_a_power_cut_loses_a_write() {
+fn search_finds_lost_write_without_dot_rule_for_restarts() {
     assert_eq!(shortest_loss_without(NewActorRule::Restart), 7);
 }
 
 #[test]
-fn without_rule_1_a_hand_off_loses_a_write() {
+fn search_finds_lost_write_without_dot_rule_for_absent_keys() {
     assert_eq!(shortest_loss_without(NewActorRule::Absent), 6);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn without_rule_2_a_lost_key_loses_a_write() {
+fn search_finds_lost_write_without_dot_rule_for_lost_records() {
     assert_eq!(shortest_loss_without(NewActorRule::LostWrites), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn without_rule_3_a_lost_key_loses_a_write() {
+fn search_finds_lost_write_without_dot_rule_for_received_records() {
     assert_eq!(shortest_loss_without(NewActorRule::ReceivedOwnDot), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn with_all_rules_no_short_history_loses_a_write_or_reuses_a_dot() {
+fn search_finds_no_lost_write_or_reused_dot_with_all_rules() {
     assert_no_violation(&exhaustive_search::dot_allocation(9, &[]));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_request_repeated_elsewhere_takes_effect_once_in_every_short_history() {
+fn retry_on_other_node_applies_once_in_all_short_histories() {
     assert_no_violation(&exhaustive_search::retries(9));
 }
 
 #[test]
-fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
+fn search_finds_double_apply_if_retries_get_new_timestamps() {
     let reports = exhaustive_search::retries_with_new_timestamps(8);
     let violation = reports.violation().expect("a late request wins");
     assert_eq!(violation.guarantee, "request applied twice");
@@ -67,7 +67,7 @@ fn a_request_stamped_by_whoever_executes_it_brings_back_what_was_replaced() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
+fn ring_change_keeps_acked_writes_visible_in_all_histories() {
     for (r, w) in [(2, 2), (3, 1), (1, 3)] {
         let change = OwnerChange {
             r,
@@ -83,7 +83,7 @@ fn no_history_of_a_ring_change_loses_or_overlooks_an_acknowledged_write() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn no_rule_of_a_ring_change_can_be_left_out() {
+fn every_ring_change_rule_is_necessary() {
     let breaks = |rule: &TransitionRule| {
         [(2, 2), (3, 1), (1, 3)].into_iter().any(|(r, w)| {
             let change = OwnerChange {
@@ -104,14 +104,14 @@ fn no_rule_of_a_ring_change_can_be_left_out() {
 }
 
 #[test]
-fn no_history_of_a_collected_key_brings_back_what_was_deleted() {
+fn gc_resurrects_no_deleted_value_in_any_history() {
     let outcome = gc::gc(2, None);
     assert!(outcome.violation.is_none(), "{outcome}");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn no_rule_of_gc_can_be_left_out() {
+fn every_gc_rule_is_necessary() {
     for rule in gc::GcRule::ALL {
         let mut few = 2..=3;
         let found = few.find(|writes| gc::gc(*writes, Some(rule)).violation.is_some());

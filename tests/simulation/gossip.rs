@@ -39,7 +39,7 @@ fn traffic_per_node(count: usize, loss: f64) -> (f64, f64) {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn what_a_node_sends_does_not_grow_with_the_cluster() {
+fn gossip_traffic_per_node_does_not_grow_with_cluster_size() {
     for loss in [0.0, HEAVY_LOSS] {
         let sent = CLUSTER_SIZES.map(|count| traffic_per_node(count, loss));
         for (count, (messages, bytes)) in CLUSTER_SIZES.iter().zip(sent) {
@@ -78,7 +78,7 @@ fn detection_times(count: usize, loss: f64) -> (Duration, Option<Duration>) {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_death_is_noticed_by_all() {
+fn dead_node_is_detected_by_all_members() {
     for count in CLUSTER_SIZES {
         for loss in [0.0, HEAVY_LOSS] {
             let (half, all) = detection_times(count, loss);
@@ -90,7 +90,7 @@ fn a_death_is_noticed_by_all() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn heavy_loss_leaves_no_live_node_down() {
+fn live_nodes_are_all_up_after_heavy_packet_loss_ends() {
     for count in CLUSTER_SIZES {
         let mut world = GossipWorld::new(count, 0.0, Config::lan(), 7);
         world.run(Duration::from_mins(2));
@@ -145,7 +145,7 @@ fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
 }
 
 #[test]
-fn a_process_that_is_starved_itself_makes_few_others_suspect() {
+fn cpu_starved_nodes_cause_few_false_suspicions() {
     let with = false_alarms_with_starved_nodes(Config::lan());
     let without = false_alarms_with_starved_nodes(Config {
         health_score_max: 0,
@@ -162,7 +162,7 @@ fn a_process_that_is_starved_itself_makes_few_others_suspect() {
 }
 
 #[test]
-fn a_process_that_stood_still_for_long_takes_nobody_down() {
+fn long_paused_node_suspects_no_healthy_peers() {
     let mut world = GossipWorld::new(20, 0.0, Config::lan(), 3);
     world.run(Duration::from_secs(10));
     world.pause(4);

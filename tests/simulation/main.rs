@@ -18,7 +18,7 @@ fn assert_no_violation(summary: &Summary) {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_first_seeds_pass_with_and_without_encoding() {
+fn first_seeds_pass_with_and_without_message_encoding() {
     let mut summary = Summary::default();
     for seed in 0..10 {
         let plan = RunSpec {
@@ -34,7 +34,7 @@ fn the_first_seeds_pass_with_and_without_encoding() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn rings_with_fewer_members_than_replicas_keep_all_promises() {
+fn rings_smaller_than_n_violate_no_guarantee() {
     let mut summary = Summary::default();
     let small = (0..).filter(|seed| Options::from_seed(*seed).nodes < 3);
     for seed in small.take(6) {
@@ -50,7 +50,7 @@ fn rings_with_fewer_members_than_replicas_keep_all_promises() {
 /// transfer. With such ids, the shifted run must only keep all promises.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn the_hour_changes_no_outcome() {
+fn shifting_all_wall_clocks_changes_no_outcome() {
     for seed in 0..5 {
         let run = |wall_shift_ms, dated_ids| {
             let mut options = Options::mixed(seed);
@@ -72,7 +72,7 @@ fn the_hour_changes_no_outcome() {
 }
 
 #[test]
-fn a_seed_is_a_run() {
+fn same_seed_gives_identical_run() {
     let plan = RunSpec {
         seconds: Some(5),
         ..RunSpec::new(4)

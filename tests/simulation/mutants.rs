@@ -8,7 +8,7 @@ use std::path::Path;
 use quorate_sim::mutation::mutant;
 
 #[test]
-fn every_mutant_still_matches_its_lines() {
+fn every_mutant_patch_still_applies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mutants = mutant::all(&root).expect("the bugs can be read");
     assert!(mutants.len() >= 20, "there are {}", mutants.len());

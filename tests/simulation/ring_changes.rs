@@ -32,21 +32,21 @@ fn run_ring_changes(seed: u64, is_fault_free: bool) -> u64 {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn nodes_join_leave_and_replace_each_other_under_load() {
+fn nodes_join_leave_and_are_replaced_under_load() {
     let changed: u64 = (0..8).map(|seed| run_ring_changes(seed, true)).sum();
     assert!(changed > 20, "only {changed} changes came to their end");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn rings_change_while_everything_else_fails() {
+fn ring_changes_complete_under_mixed_faults() {
     let changed: u64 = (100..130).map(|seed| run_ring_changes(seed, false)).sum();
     assert!(changed > 10, "only {changed} changes came to their end");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn who_left_while_another_joined_is_known_after_all_were_started_anew() {
+fn concurrent_leave_and_join_survive_full_restart() {
     run_ring_changes(2225, false);
 }
 
@@ -89,7 +89,7 @@ fn time_until_stable(cluster: &mut TestCluster, digest: &str) -> (u64, u64) {
 /// share of messages that are lost, in percent.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn a_ring_of_a_hundred_nodes_becomes_stable() {
+fn hundred_node_ring_stabilizes_after_changes() {
     let loss = std::env::var("QUORATE_LOSS").map_or(0, |loss| loss.parse().expect("a number"));
     for percent in [loss] {
         let mut cluster = hundred_node_cluster(percent * 10_000);

@@ -523,7 +523,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_seeds_mean_equal_options() {
+    fn options_are_determined_by_seed() {
         assert_eq!(Options::from_seed(5), Options::from_seed(5));
         assert_ne!(Options::from_seed(5).hash(), Options::from_seed(6).hash());
     }

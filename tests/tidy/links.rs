@@ -84,7 +84,7 @@ fn link_error(document: &Path, target: &str) -> Option<String> {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn markdown_links_and_anchors_resolve() {
     let mut found = Vec::new();
     find_markdown(&root(), &mut found);
     find_markdown(&root().join(".github"), &mut found);
@@ -105,7 +105,7 @@ fn links_between_documents_lead_somewhere() {
 }
 
 #[test]
-fn the_table_of_contents_lists_every_page() {
+fn table_of_contents_lists_every_page() {
     let docs = root().join("node/docs");
     let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
     let listed = summary.lines().flat_map(targets).chain(["SUMMARY.md"]);
@@ -117,7 +117,7 @@ fn the_table_of_contents_lists_every_page() {
 }
 
 #[test]
-fn an_anchor_is_made_as_browsers_make_it() {
+fn heading_anchors_and_link_targets_parse_like_github() {
     let headings = anchors(&[
         "## `bucket create`, *set* or drop",
         "# Stop, restart, upgrade",
@@ -133,7 +133,7 @@ fn an_anchor_is_made_as_browsers_make_it() {
 }
 
 #[test]
-fn the_map_names_only_files_that_exist() {
+fn architecture_doc_mentions_only_existing_paths() {
     let map = fs::read_to_string(root().join("node/docs/internals/architecture.md")).unwrap();
     let is_path = |word: &&str| word.contains('/') && !word.contains([' ', '\n']);
     let bases = [root(), root().join("node/core/src")];

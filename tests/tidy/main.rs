@@ -124,7 +124,7 @@ fn assert_no_problems(problems: &[String]) {
 /// A node's errors reach HTTP, Redis and libraries unchanged, where a flag such as `--r` means nothing.
 /// Ring changes are exempt, because only the command line can ask for them.
 #[test]
-fn errors_for_clients_name_flags_only_within_commands() {
+fn client_errors_mention_cli_flags_only_in_full_commands() {
     let parts = [
         "node/core/src/",
         "node/redis/src/",
@@ -151,7 +151,7 @@ fn errors_for_clients_name_flags_only_within_commands() {
 }
 
 #[test]
-fn files_and_lines_are_short() {
+fn files_and_lines_stay_within_length_limits() {
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
         let lines = text.lines().count();
@@ -169,7 +169,7 @@ fn files_and_lines_are_short() {
 }
 
 #[test]
-fn every_file_says_what_it_decides() {
+fn every_file_starts_with_module_docs() {
     let undocumented = sources()
         .into_iter()
         .filter(|source| !source.text.starts_with("//!"))
@@ -179,7 +179,7 @@ fn every_file_says_what_it_decides() {
 }
 
 #[test]
-fn pure_crates_do_not_know_the_outside_world() {
+fn sans_io_crates_use_no_io_clock_or_threads() {
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
         if !SANS_IO_CRATES.iter().any(|part| path.starts_with(part)) {
@@ -201,7 +201,7 @@ fn pure_crates_do_not_know_the_outside_world() {
 }
 
 #[test]
-fn files_do_not_import_in_circles() {
+fn imports_have_no_cycles() {
     for part in ACYCLIC_CRATES {
         let cycle = imports::largest_cycle(&root().join(part)).join(", ");
         assert_eq!(cycle, "", "files of {part} import each other in a circle");
@@ -209,7 +209,7 @@ fn files_do_not_import_in_circles() {
 }
 
 #[test]
-fn no_import_runs_upwards() {
+fn modules_never_import_from_higher_layers() {
     for (source, parent, layers) in LAYERS {
         let source = root().join(source);
         let mut layers: Vec<_> = layers.split(' ').collect();
@@ -220,7 +220,7 @@ fn no_import_runs_upwards() {
 }
 
 #[test]
-fn the_tests_recompile_no_dependency_of_the_server() {
+fn dev_dependencies_enable_no_extra_features() {
     let features = |edges| {
         let output = std::process::Command::new(env!("CARGO"))
             .current_dir(root())
@@ -244,14 +244,14 @@ fn the_tests_recompile_no_dependency_of_the_server() {
 }
 
 #[test]
-fn a_module_is_a_file_with_its_name() {
+fn sources_have_no_mod_rs_files() {
     let sources = sources().into_iter().map(|source| source.path);
     let found = sources.filter(|path| path.contains("/src/") && path.ends_with("/mod.rs"));
     assert_no_problems(&found.collect::<Vec<_>>());
 }
 
 #[test]
-fn manifests_of_pure_crates_list_neither_tokio_nor_quinn() {
+fn sans_io_crates_have_no_io_dependencies() {
     for part in ["ring", "gossip", "node/core"] {
         let manifest = fs::read_to_string(root().join(part).join("Cargo.toml")).unwrap();
         for outside in ["tokio", "quinn", "fjall", "mio"] {

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_counts_only_when_it_is_whole() {
+    fn http_parser_waits_for_complete_response() {
         let body = r#"{"siblings":[{"value":"a"},{"value_base64":"/w=="}]}"#;
         let head = format!(
             "HTTP/1.1 300 X\r\nX-Quorate-Context: c\r\ncontent-length: {}",

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_count_only_when_they_are_whole() {
+    fn resp_parser_waits_for_complete_replies() {
         let bytes = b"$-1\r\n*2\r\n:1\r\n:0\r\n-NO way\r\n$4\r\na\r\nb\r\n";
         for length in 0..bytes.len() {
             assert_eq!(
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_needs_the_primary_and_enough_replicas() {
+    fn waitaof_requires_primary_and_enough_replicas() {
         let is_synced = |primary, replicas| {
             RespReply::Array(vec![
                 RespReply::Integer(primary),

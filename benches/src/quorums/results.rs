@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_count_by_their_start_and_failures_are_no_samples() {
+    fn reads_are_grouped_by_age_and_failures_counted_separately() {
         let options = QuorumsOptions::parse_from(["quorums"]);
         let mut results = QuorumResults::new(&options, 2, "main");
         for age_us in [19_999, 0, 20_000, 9_000_000] {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_reads_or_with_a_failed_fault_fails() {
+    fn run_fails_without_reads_or_after_failed_fault_injection() {
         let options = QuorumsOptions::parse_from(["quorums"]);
         let mut results = QuorumResults::new(&options, 3, "main");
         assert!(results.text().contains("FAILED: no read succeeded"));
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_fails_the_run_only_if_strict_quorums_overlap() {
+    fn stale_read_fails_run_only_if_strict_quorums_overlap() {
         for (line, w, is_clean) in [
             ("quorums", 2, true),
             ("quorums", 3, false),

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_has_medians_all_failures_and_ratios_to_its_fastest_peer() {
+    fn table_row_shows_medians_failures_and_ratio_to_baseline() {
         let round = |rate, servers_cpu| RoundResult {
             rate,
             servers_cpu,

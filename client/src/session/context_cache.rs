@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_has_to_cover_what_was_read_and_written_before() {
+    fn session_tracks_contexts_of_earlier_reads_and_writes() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         assert!(cache.contexts(&k).is_empty());
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_on_any_replica_is_believed_unless_only_fallbacks_had_it() {
+    fn missing_key_is_stale_read_only_after_hinted_write() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         cache.record_write(&k, None, observed("1"));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_that_was_not_used_for_longest_is_forgotten() {
+    fn session_evicts_least_recently_used_key() {
         let mut cache = ContextCache::new(2.try_into().unwrap());
         for key in ["a", "b"] {
             cache.record_write(&name(key), None, observed("1"));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_writes_of_a_key_begin_than_a_read_can_cover() {
+    fn concurrent_writes_per_key_are_capped_at_context_limit() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         for _ in 0..SESSION_CONTEXTS_MAX {
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_can_be_handed_on() {
+    fn session_contexts_survive_export_and_import() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         for (key, text) in [("a", "1"), ("b", "2"), ("a", "3")] {
             cache.record_write(&name(key), None, observed(text));

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uri_comes_back_as_it_went() {
+    fn identity_uri_round_trips() {
         for role in [Role::Read, Role::Write, Role::Admin, Role::Node] {
             let identity = Identity {
                 cluster: 0xabc,
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_uris_are_refused() {
+    fn malformed_identity_uris_are_rejected() {
         let id = "00000000000000000000000000000abc";
         for uri in [
             format!("quorate://{id}/node"),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_certificate_name_nobody() {
+    fn unparsable_certificate_has_no_identity() {
         let none = CertificateDer::from(vec![1, 2, 3]);
         assert_eq!(Identity::of(&none), Err(IdentityError::Unreadable));
     }

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_lookup_outlives_its_caller_and_replaces_the_remembered_address() {
+    async fn slow_dns_lookup_finishes_in_background_and_updates_cache() {
         static RESPONSE: Barrier = Barrier::new(2);
         let resolver = Resolver::new(|_| {
             RESPONSE.wait();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_lookup_matters_only_without_a_remembered_address() {
+    async fn failed_dns_lookup_falls_back_to_cached_address() {
         let resolver = Resolver::new(|_| Err(io::Error::other("down")));
         let failure = DnsFailure::Failed("down".to_owned());
         assert_eq!(resolver.until_resolved("other:1").await, Err(failure));

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_keys_sign_alike_and_others_do_not() {
+    fn stateless_reset_signature_verifies_only_with_same_key() {
         let one = ResetKey([1; 32]);
         let same = ResetKey([1; 32]);
         let other = ResetKey([2; 32]);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_do_not_show_in_logs() {
+    fn endpoint_keys_are_redacted_in_debug_output() {
         let keys = EndpointKeys::random().unwrap();
         assert_eq!(format!("{keys:?}"), "EndpointKeys(..)");
         assert_ne!(keys.as_bytes(), EndpointKeys::random().unwrap().as_bytes());

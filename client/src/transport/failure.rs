@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_blamed_on_dns_or_on_the_network_or_on_both() {
+    fn connect_timeout_error_names_dns_or_network_or_both() {
         let blames = |resolution: &Resolution| {
             let text = ConnectFailure::NoResponse.with_dns_failure(resolution.clone()).to_string();
             ["DNS", "UDP"].map(|cause| text.contains(cause))

@@ -64,7 +64,7 @@ impl TwoSiblingsNode {
 }
 
 #[tokio::test]
-async fn only_a_ttl_of_zero_keeps_a_value_for_ever() {
+async fn ttl_rounds_up_so_only_zero_disables_expiry() {
     let node = TwoSiblingsNode::start().await;
     let put = node.bucket.put("k", "v");
     for (micros, ms) in [(0, 0), (1, 1), (999, 1), (1_000, 1), (1_001, 2)] {
@@ -89,7 +89,7 @@ async fn only_a_ttl_of_zero_keeps_a_value_for_ever() {
 }
 
 #[tokio::test]
-async fn siblings_do_not_look_like_a_missing_key() {
+async fn value_accessor_returns_conflict_for_siblings() {
     let node = TwoSiblingsNode::start().await;
     let got = node.bucket.get("k").send().await.unwrap();
     let conflict = got.value().unwrap_err();
@@ -101,7 +101,7 @@ async fn siblings_do_not_look_like_a_missing_key() {
 }
 
 #[tokio::test]
-async fn a_delete_without_a_context_deletes_what_is_there() {
+async fn delete_without_context_reads_key_first() {
     let node = TwoSiblingsNode::start().await;
     let delete = node.bucket.delete("k");
     let id = delete.clone().send().await.unwrap().op_id;
@@ -117,7 +117,7 @@ async fn a_delete_without_a_context_deletes_what_is_there() {
 }
 
 #[tokio::test]
-async fn an_update_of_a_value_of_another_type_writes_nothing() {
+async fn update_json_writes_nothing_on_type_mismatch() {
     let node = TwoSiblingsNode::start().await;
     let update = node
         .bucket
@@ -129,7 +129,7 @@ async fn an_update_of_a_value_of_another_type_writes_nothing() {
 }
 
 #[tokio::test]
-async fn only_a_write_that_can_be_repeated_names_its_id() {
+async fn error_carries_op_id_only_for_repeatable_writes() {
     let node = TwoSiblingsNode::start().await;
     let bucket = &node.bucket;
     let short = Duration::from_secs(2);
@@ -144,14 +144,14 @@ async fn only_a_write_that_can_be_repeated_names_its_id() {
 }
 
 #[tokio::test]
-async fn a_listing_ends_after_its_error() {
+async fn key_stream_ends_after_first_error() {
     let node = TwoSiblingsNode::start().await;
     let listed: Vec<_> = node.bucket.keys().stream().collect().await;
     assert!(matches!(listed[..], [Err(_)]));
 }
 
 #[tokio::test]
-async fn operations_move_into_tasks_and_take_any_timeout() {
+async fn operations_can_be_spawned_and_accept_maximum_timeout() {
     let node = TwoSiblingsNode::start().await;
     let bucket = &node.bucket;
     let endless = Duration::MAX;
@@ -166,7 +166,7 @@ async fn operations_move_into_tasks_and_take_any_timeout() {
 }
 
 #[tokio::test]
-async fn an_option_never_undoes_a_condition() {
+async fn contradictory_write_conditions_are_rejected() {
     let node = TwoSiblingsNode::start().await;
     let context = node.bucket.get("k").send().await.unwrap().context;
     let put = node.bucket.put("k", "v");
@@ -180,7 +180,7 @@ async fn an_option_never_undoes_a_condition() {
 }
 
 #[tokio::test]
-async fn a_session_sends_only_contexts_that_the_program_has_seen_and_left_to_it() {
+async fn session_put_omits_unread_or_overridden_context() {
     let node = TwoSiblingsNode::start().await;
     let bucket = node.client.session().bucket("b");
     let failing = bucket.update_json("unseen", |texts: Vec<String>| texts.concat());
@@ -193,7 +193,7 @@ async fn a_session_sends_only_contexts_that_the_program_has_seen_and_left_to_it(
 }
 
 #[tokio::test]
-async fn a_session_repeats_a_write_with_its_first_context() {
+async fn session_retry_reuses_context_of_first_attempt() {
     let node = TwoSiblingsNode::start().await;
     let bucket = node.client.session().bucket("b");
     let put = bucket.put("k", "v").op_id(node.client.op_id());
@@ -204,7 +204,7 @@ async fn a_session_repeats_a_write_with_its_first_context() {
 }
 
 #[tokio::test]
-async fn a_closed_client_does_not_advise_a_retry() {
+async fn closed_client_error_is_not_retryable() {
     let node = TwoSiblingsNode::start().await;
     node.client.clone().close().await;
     let error = node.bucket.put("k", "v").send().await.unwrap_err();

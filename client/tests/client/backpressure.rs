@@ -28,7 +28,7 @@ fn runtime() -> Runtime {
 }
 
 #[tokio::test]
-async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
+async fn full_queue_blocks_writes_but_not_lock_release() {
     let cluster = MockCluster::start(
         1,
         handler(|_, request| match request {
@@ -73,7 +73,7 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
 }
 
 #[tokio::test]
-async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
+async fn default_timeout_excludes_wait_in_progressing_queue() {
     let response = Response::Written(WriteReply::default());
     let cluster = MockCluster::start(
         1,
@@ -90,7 +90,7 @@ async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
 }
 
 #[tokio::test]
-async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
+async fn writes_survive_overload_that_exhausts_retry_budget() {
     let requests = AtomicUsize::new(0);
     let cluster = MockCluster::start(
         3,
@@ -108,7 +108,7 @@ async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
 }
 
 #[test]
-fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
+fn client_outlives_creating_runtime_and_closes_on_drop() {
     let contacted = Arc::new(Mutex::new(BTreeSet::new()));
     let recorded = contacted.clone();
     let cluster = MockCluster::start(
@@ -146,7 +146,7 @@ fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
 }
 
 #[test]
-fn a_client_ends_with_a_runtime_that_it_was_given() {
+fn client_closes_when_supplied_runtime_shuts_down() {
     let cluster = MockCluster::start(1, store_handler());
     let borrowed = runtime();
     let builder = Client::builder(&cluster.profile)

@@ -15,7 +15,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn each_of_many_has_an_outcome_of_its_own() {
+async fn batch_operations_succeed_or_fail_individually() {
     let recorded = Arc::new(Mutex::new(Vec::new()));
     let ids = recorded.clone();
     let busy = Arc::new(AtomicUsize::new(0));
@@ -85,7 +85,7 @@ async fn each_of_many_has_an_outcome_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_thousand_keys_are_written_and_read_in_order() {
+async fn large_batch_returns_results_in_request_order() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
@@ -105,7 +105,7 @@ async fn a_thousand_keys_are_written_and_read_in_order() {
 }
 
 #[tokio::test]
-async fn a_session_brings_along_what_it_has_seen() {
+async fn session_sends_observed_contexts_with_requests() {
     let sent_contexts = Arc::new(Mutex::new(Vec::new()));
     let recorded = sent_contexts.clone();
     let count = AtomicUsize::new(0);
@@ -168,7 +168,7 @@ async fn a_session_brings_along_what_it_has_seen() {
 }
 
 #[tokio::test]
-async fn a_session_that_nobody_can_satisfy_says_so() {
+async fn session_read_fails_as_stale_if_no_replica_has_its_write() {
     let cluster = MockCluster::start(
         3,
         handler(|_, request| match request {
@@ -196,7 +196,7 @@ async fn a_session_that_nobody_can_satisfy_says_so() {
 }
 
 #[test]
-fn a_blocking_client_serves_several_threads() {
+fn blocking_client_works_from_multiple_threads() {
     let cluster = MockCluster::start(3, store_handler());
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
     let client = blocking::Client::connect_with(builder).unwrap();

@@ -49,7 +49,7 @@ async fn slow_relay(node: SocketAddr, delay_ms: Arc<AtomicU64>) -> String {
 }
 
 #[tokio::test]
-async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
+async fn handshake_slower_than_failover_timeout_still_connects() {
     let mut cluster = MockCluster::start(1, store_handler());
     let relay = slow_relay(cluster.nodes[0].address, Arc::new(300.into())).await;
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).pin(relay);
@@ -60,7 +60,7 @@ async fn connecting_and_reconnecting_may_take_longer_than_a_failover() {
 }
 
 #[tokio::test]
-async fn errors_name_dns_or_the_network() {
+async fn connect_errors_distinguish_dns_from_network_failure() {
     let cluster = MockCluster::start(1, store_handler());
     let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let unresponsive = unresponsive.local_addr().unwrap().to_string();
@@ -72,7 +72,7 @@ async fn errors_name_dns_or_the_network() {
 }
 
 #[tokio::test]
-async fn a_node_whose_handshake_was_slow_is_used_once_it_is_fast() {
+async fn node_with_slow_handshake_gets_reads_after_rtt_recovers() {
     let is_used = Arc::new(AtomicBool::new(false));
     let flag = is_used.clone();
     let react = handler(move |node, _| {

@@ -43,7 +43,7 @@ fn start() -> (MockCluster, Receiver<WriteRequest>) {
 }
 
 #[tokio::test]
-async fn a_patch_is_one_request_and_returns_the_merged_document() {
+async fn patch_sends_one_request_and_returns_merged_document() {
     let (cluster, writes) = start();
     let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
     let patch = bucket.patch_json("k", &json!({"phone": null})).unwrap();
@@ -62,7 +62,7 @@ async fn a_patch_is_one_request_and_returns_the_merged_document() {
 }
 
 #[tokio::test]
-async fn conflicts_hinder_neither_a_read_nor_an_edit() {
+async fn document_with_conflicts_can_be_read_and_edited() {
     let (cluster, writes) = start();
     let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
     let got = bucket.get("k").send().await.unwrap();
@@ -76,7 +76,7 @@ async fn conflicts_hinder_neither_a_read_nor_an_edit() {
 }
 
 #[tokio::test]
-async fn only_a_plain_put_replaces_fields_that_the_caller_has_not_read() {
+async fn only_plain_put_overwrites_unread_document_fields() {
     let (cluster, writes) = start();
     let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session().bucket("b");

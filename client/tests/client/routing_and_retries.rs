@@ -25,7 +25,7 @@ use super::{
 const READS: usize = 1000;
 
 #[tokio::test]
-async fn a_request_that_is_dropped_is_cancelled() {
+async fn dropped_request_is_cancelled_on_node() {
     let requests = Arc::new(AtomicUsize::new(0));
     let count = requests.clone();
     let cluster = MockCluster::start(
@@ -53,7 +53,7 @@ async fn a_request_that_is_dropped_is_cancelled() {
 }
 
 #[tokio::test]
-async fn an_answered_request_is_not_cancelled() {
+async fn completed_request_sends_no_cancel() {
     // Use a single node. With several, the client might hedge a slow get and cancel the slower request.
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -66,7 +66,7 @@ async fn an_answered_request_is_not_cancelled() {
 }
 
 #[tokio::test]
-async fn a_ring_that_a_node_tells_is_followed_at_once() {
+async fn routing_follows_ring_update_pushed_by_node() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let recorded = requests.clone();
     let store = MockStore::default();
@@ -101,7 +101,7 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
 }
 
 #[tokio::test]
-async fn a_slow_node_is_gray_and_the_others_answer() {
+async fn routing_avoids_slow_node() {
     let slow = Arc::new(Mutex::new(None));
     let counts = Arc::new([const { AtomicUsize::new(0) }; 3]);
     let chosen = slow.clone();
@@ -137,7 +137,7 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
 }
 
 #[tokio::test]
-async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
+async fn stalled_reads_are_hedged_and_then_cancelled() {
     let count = Arc::new(AtomicUsize::new(0));
     let counter = count.clone();
     let store = MockStore::default();
@@ -164,7 +164,7 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
 }
 
 #[tokio::test]
-async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
+async fn feed_fails_over_from_stalled_nodes() {
     let cluster = MockCluster::start(
         5,
         handler(|node, _| {
@@ -184,7 +184,7 @@ async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
 }
 
 #[tokio::test]
-async fn a_slow_listing_goes_to_one_node_only() {
+async fn slow_key_listing_is_not_hedged() {
     let listings = Arc::new(AtomicUsize::new(0));
     let count = listings.clone();
     let store = MockStore::default();
@@ -218,7 +218,7 @@ async fn a_slow_listing_goes_to_one_node_only() {
 }
 
 #[tokio::test]
-async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
+async fn query_skips_empty_pages_and_counts_buffered_items() {
     let store = MockStore::default();
     let cluster = MockCluster::start(
         1,
@@ -241,7 +241,7 @@ async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
 }
 
 #[tokio::test]
-async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
+async fn large_writes_to_unresponsive_node_end_unknown_or_not_applied() {
     // Answers never arrive, so all requests stay unfinished.
     let cluster = MockCluster::start(1, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_fits_a_header_is_a_content_type() {
+    fn content_type_must_be_valid_http_header_value() {
         for good in ["a", "text/html; charset=\"utf-8\"", &"x".repeat(255)] {
             assert_eq!(good.parse::<ContentType>().unwrap().as_str(), good);
         }

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_ends_with_equal_roots_or_two_rounds_after_the_last_hint_and_ring_change() {
+    fn convergence_wait_ends_on_equal_roots_or_after_two_repair_rounds() {
         assert_eq!(converges_at(|_, report| report.converged = true), Some(0));
         assert_eq!(converges_at(|_, _| {}), Some(2));
         assert_eq!(converges_at(|second, report| report.settled = second >= 5), Some(7));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_comparison_and_a_difference_without_writes_end_no_wait() {
+    fn convergence_wait_continues_on_stale_comparison_or_idle_mismatch() {
         assert_eq!(
             converges_at(|second, report| report.pairs[0].agreed_ms_ago = Some(second * 1_000)),
             None

@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frame_behind_a_skipped_one_is_read() {
+    fn reader_continues_after_skipped_frame() {
         let mut out = BytesMut::new();
         append(&mut out, kind::PUT, 1, "unwanted").unwrap();
         append(&mut out, kind::GET, 2, "wanted").unwrap();
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_has_these_sixteen_bytes() {
+    fn frame_header_matches_golden_bytes() {
         let header = Header {
             length: 0x0102,
             kind: kind::HELLO,
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_over_the_limit_is_refused_on_its_header() {
+    fn oversized_body_is_rejected_before_allocation() {
         for length in [u32::MAX, u32::try_from(BODY_BYTES_MAX).unwrap() + 1] {
             let mut bytes = Header {
                 length: 0,
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_refused() {
+    fn unknown_frame_version_is_rejected() {
         let mut bytes = [0; HEADER_BYTES];
         bytes[7] = 2;
         assert_eq!(
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_body_takes_memory_only_as_it_arrives() {
+    fn body_buffer_grows_only_with_received_bytes() {
         let header = Header {
             length: u32::try_from(BODY_BYTES_MAX).unwrap(),
             kind: kind::PUT,
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_within_one_chunk_is_not_copied() {
+    fn body_within_one_chunk_is_not_copied() {
         let mut out = BytesMut::new();
         append(&mut out, kind::GET, 1, "some words that are long enough").unwrap();
         let chunk = out.freeze();
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_over_the_limit_leaves_the_buffer_as_it_was() {
+    fn oversized_message_leaves_output_buffer_unchanged() {
         let mut out = BytesMut::from(&b"before"[..]);
         let body = Bytes::from(vec![0; BODY_BYTES_MAX]);
         assert!(matches!(
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_carry_several_of_the_largest_values() {
+    fn response_may_exceed_request_size_limit() {
         let values = Bytes::from(vec![7; 3 * VALUE_BYTES_MAX]);
         let mut out = BytesMut::new();
         append(&mut out, kind::GET_REPLY, 1, &values).unwrap();
@@ -610,7 +610,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting(
+        fn frames_decode_across_any_chunk_boundaries(
             sizes in prop::collection::vec(0_usize..2000, 1..12),
             cuts in prop::collection::vec(1_usize..700, 1..40),
         ) {
@@ -637,7 +637,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_never_panic(
+        fn frame_reader_never_panics_on_random_bytes(
             chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20),
         ) {
             let mut reader = FrameReader::new();

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_common_protocol_is_spoken() {
+    fn handshake_picks_newest_common_protocol() {
         let mut hello = Hello::new(7, "n1", 3);
         assert_eq!(hello.negotiate(7), Ok(PROTOCOL_MAX));
         hello.proto_max = u16::MAX;
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_without_a_common_protocol_part() {
+    fn handshake_fails_without_common_protocol() {
         let mut hello = Hello::new(7, "n1", 3);
         hello.proto_min = PROTOCOL_MAX + 1;
         hello.proto_max = PROTOCOL_MAX + 2;
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn another_cluster_is_refused_by_both_sides() {
+    fn handshake_rejects_other_cluster_on_both_sides() {
         assert_eq!(Hello::new(7, "n1", 3).negotiate(8), Err(HelloError::Cluster));
         let reply = HelloReply::new(1, 7, "n2", 3);
         assert_eq!(reply.check(8), Err(HelloError::Cluster));

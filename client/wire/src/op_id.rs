@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_numbers_its_writes_until_the_numbers_end() {
+    fn writer_issues_sequential_op_ids_until_exhausted() {
         let mut writers = WriterPool::default();
         for number in 0..=0xffff {
             let id = writers.begin(0x0123_4567_89ab, || u64::MAX);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_whose_write_may_be_repeated_is_retired() {
+    fn writer_is_retired_if_its_write_may_be_retried() {
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for (response, is_reused) in [
             (written(false), true),

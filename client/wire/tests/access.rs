@@ -8,7 +8,7 @@ use quorate_wire::{
 };
 
 #[test]
-fn a_revocation_and_its_answer_have_these_bytes() {
+fn revocation_request_and_response_match_golden_bytes() {
     let id = CredentialId::Token(0xab);
     let change = AccessChange::Revoke {
         subject: Subject::Credential(id),

@@ -5,7 +5,7 @@ use quorate_wire::{
 };
 
 #[test]
-fn documents_have_these_bytes() {
+fn document_mode_and_conflicts_match_golden_bytes() {
     let encoded = rmp_serde::to_vec_named(&(Mode::Document, UpdateKind::Patch)).unwrap();
     assert_eq!(encoded, b"\x92\xa8document\xa5patch");
     let version = Version {
@@ -18,7 +18,7 @@ fn documents_have_these_bytes() {
 }
 
 #[test]
-fn a_restore_has_these_bytes() {
+fn restore_matches_golden_bytes() {
     let restore = Restore {
         began_ms: Some(2),
         siblings: vec![RestoredSibling::default()],
@@ -30,7 +30,7 @@ fn a_restore_has_these_bytes() {
 }
 
 #[test]
-fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
+fn write_guard_field_is_last_and_omitted_in_protocol_1() {
     let write = WriteRequest {
         guard: Some(WriteGuard::BulkLoadTicket(7)),
         ..WriteRequest::default()
@@ -43,7 +43,7 @@ fn a_guard_is_the_last_field_and_is_not_sent_in_protocol_1() {
 }
 
 #[test]
-fn a_basis_is_not_sent_in_protocol_1() {
+fn write_basis_field_is_omitted_in_protocol_1() {
     let write = WriteRequest {
         basis: Some(quorate_wire::WriteBasis::MissingKey),
         ..WriteRequest::default()

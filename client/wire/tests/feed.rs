@@ -52,7 +52,7 @@ fn long_poll_requests() -> Vec<(Request, &'static str)> {
 }
 
 #[test]
-fn requests_have_these_bytes() {
+fn wait_and_feed_requests_match_golden_bytes() {
     for (request, golden) in long_poll_requests() {
         let mut out = BytesMut::new();
         request.append_to(&mut out, ID).unwrap();
@@ -61,7 +61,7 @@ fn requests_have_these_bytes() {
 }
 
 #[test]
-fn a_page_has_these_bytes() {
+fn feed_page_matches_golden_bytes() {
     let changes = Response::Feed(FeedReply {
         changes: vec![QueryItem {
             key: bytes("k"),

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_just_heard_is_only_suspected_after_a_report() {
+    fn down_report_only_marks_recently_active_member_suspect() {
         let start = Instant::START;
         let process = (NodeUuid::new(1), 1);
         let peers = [2, 3].map(NodeId::new);

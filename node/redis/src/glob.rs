@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_of_every_length_match_up_to_the_limit() {
+    fn glob_matches_at_every_length_up_to_limit() {
         for length in 2..=PATTERN_BYTES_MAX {
             let text = vec![b'a'; length];
             let starred = [b"*", &text[2..], b"b"].concat();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_match_as_in_redis() {
+    fn glob_matches_like_redis() {
         for (pattern, text, fits) in [
             ("*", "", true),
             ("h?llo", "hallo", true),

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn every_value_survives_its_record() {
+    fn value_encoding_round_trips() {
         let marked = Bytes::from_static(b"\xc1Rh\x80");
         let pair = (bytes("a"), bytes("b"));
         for value in [

@@ -688,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_relative_to_the_file_and_defaults_are_filled_in() {
+    fn config_resolves_relative_paths_and_applies_defaults() {
         let config = config();
         config.validate().unwrap();
         assert_eq!(config.data_dir, Path::new("/etc/quorate/data"));
@@ -700,7 +700,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_nobody_knows_is_refused_by_name() {
+    fn unknown_config_key_is_rejected() {
         for text in [
             format!("datadir = \"x\"\n{SAMPLE_CONFIG}"),
             SAMPLE_CONFIG.replace("weight = 3", "wieght = 3"),
@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_times_need_units() {
+    fn size_and_duration_settings_require_units() {
         let with = |line: &str| NodeConfig::parse(&format!("{line}\n{SAMPLE_CONFIG}"), Path::new(""));
         let config = with("memory = \"1.5GiB\"\ndrain_grace = \"1m 30s\"").unwrap();
         assert_eq!(config.memory, Some(SizeSetting(3 << 29)));
@@ -730,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn all_problems_are_told_at_once() {
+    fn validate_reports_all_problems_at_once() {
         let mut config = config();
         config.listen = "nowhere".to_owned();
         config.durability = DurabilityMode::Interval;
@@ -743,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn what_flags_say_must_agree_with_the_members() {
+    fn zone_and_weight_must_match_member_list() {
         let mut config = config();
         config.zone = Some("b".to_owned());
         config.weight = Some(2);
@@ -752,7 +752,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_node_may_be_elsewhere() {
+    fn listen_and_advertise_override_listed_member_address() {
         let mut config = config();
         let address = |config: &NodeConfig| config.own_member().unwrap().address;
         assert_eq!(address(&config), "127.0.0.1:7400");
@@ -770,14 +770,14 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_survives_its_text() {
+    fn config_round_trips_through_toml() {
         let config = config();
         let text = toml::to_string(&config).unwrap();
         assert_eq!(NodeConfig::parse(&text, Path::new("")).unwrap(), config);
     }
 
     #[test]
-    fn each_redis_database_has_a_bucket_of_its_own() {
+    fn redis_databases_need_distinct_valid_buckets() {
         let with = |name: &str| NodeConfig {
             redis_buckets: vec![name.to_owned()],
             ..config()

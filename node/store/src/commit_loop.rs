@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_cut_into_groups_and_made_durable_at_the_end() {
+    fn commit_loop_groups_commands_and_syncs_on_exit() {
         let durability = Durability::Interval { ms: 3_600_000 };
         let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let (sender, receiver) = sync_channel(9_000);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_every_command_still_gets_its_completion() {
+    fn commit_loop_fails_every_command_after_sync_error() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let (sender, receiver) = sync_channel(9_000);

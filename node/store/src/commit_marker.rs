@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_mark_written_is_found_again() {
+    fn commit_marker_returns_last_sequence_after_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
         let mut marker = CommitMarker::create(&path).unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn one_torn_slot_leaves_the_other() {
+    fn commit_marker_survives_one_torn_slot() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
         let mut marker = CommitMarker::create(&path).unwrap();

@@ -112,7 +112,7 @@ fn keys(page: &StorePage) -> Vec<&str> {
         .collect()
 }
 
-fn what_was_written_is_read_also_after_a_kill(subject: &mut dyn EngineUnderTest) {
+fn committed_writes_survive_kill(subject: &mut dyn EngineUnderTest) {
     for (round, persist) in [Persist::Now, Persist::Later].into_iter().enumerate() {
         let key = format!("key{round}");
         let writes = [put(Table::Objects, &key, "a"), put(Table::Meta, &key, "b")];
@@ -132,7 +132,7 @@ fn what_was_written_is_read_also_after_a_kill(subject: &mut dyn EngineUnderTest)
     }
 }
 
-fn tables_do_not_see_each_other(subject: &mut dyn EngineUnderTest) {
+fn tables_are_isolated(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
     engine
         .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
@@ -148,7 +148,7 @@ fn tables_do_not_see_each_other(subject: &mut dyn EngineUnderTest) {
     assert_eq!(engine.get(Table::Objects, b"key"), Ok(Some(bytes("a"))));
 }
 
-fn within_a_batch_the_last_write_of_a_key_wins(subject: &mut dyn EngineUnderTest) {
+fn last_write_of_key_in_batch_wins(subject: &mut dyn EngineUnderTest) {
     let writes = [
         put(Table::Objects, "a", "1"),
         delete(Table::Objects, "a"),
@@ -168,7 +168,7 @@ fn within_a_batch_the_last_write_of_a_key_wins(subject: &mut dyn EngineUnderTest
     }
 }
 
-fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn EngineUnderTest) {
+fn scans_are_ordered_and_respect_bounds(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
     let writes = ["b", "a", "ab", "c", "\u{7f}", "aa"].map(|key| put(Table::Objects, key, "12"));
     engine.commit(&writes, Persist::Now).unwrap();
@@ -197,7 +197,7 @@ fn scans_are_ordered_and_keep_their_bounds(subject: &mut dyn EngineUnderTest) {
     }
 }
 
-fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn EngineUnderTest) {
+fn deletes_survive_kill(subject: &mut dyn EngineUnderTest) {
     subject
         .engine()
         .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
@@ -215,7 +215,7 @@ fn a_deleted_key_is_absent_also_after_a_kill(subject: &mut dyn EngineUnderTest) 
     }
 }
 
-fn large_values_and_keys_come_back_whole(subject: &mut dyn EngineUnderTest) {
+fn large_keys_and_values_round_trip(subject: &mut dyn EngineUnderTest) {
     let key = Bytes::from(vec![b'k'; 5000]);
     let value: Bytes = (0..3_000_000u32)
         .map(|n| (n.wrapping_mul(n) / 7).to_le_bytes()[1])
@@ -235,7 +235,7 @@ fn large_values_and_keys_come_back_whole(subject: &mut dyn EngineUnderTest) {
     }
 }
 
-fn a_worker_serves_a_group_of_commands(subject: &mut dyn EngineUnderTest) {
+fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnderTest) {
     let mut worker = CommitWorker::new(
         FailingEngine {
             engine: subject,
@@ -311,7 +311,7 @@ impl Engine for FailingEngine<'_> {
     }
 }
 
-fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn EngineUnderTest) {
+fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
     let write = VersionWrite {
         op: OpId {
             principal: 1,
@@ -374,14 +374,14 @@ macro_rules! conformance {
 }
 
 conformance! {
-    what_was_written_is_read_also_after_a_kill
-    tables_do_not_see_each_other
-    within_a_batch_the_last_write_of_a_key_wins
-    scans_are_ordered_and_keep_their_bounds
-    a_deleted_key_is_absent_also_after_a_kill
-    large_values_and_keys_come_back_whole
-    a_record_is_read_and_scanned_with_its_pieces
-    a_worker_serves_a_group_of_commands
+    committed_writes_survive_kill
+    tables_are_isolated
+    last_write_of_key_in_batch_wins
+    scans_are_ordered_and_respect_bounds
+    deletes_survive_kill
+    large_keys_and_values_round_trip
+    get_and_scan_reassemble_chunked_records
+    worker_commits_group_once_and_propagates_failure
 }
 
 #[derive(Clone, Debug)]
@@ -468,7 +468,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn all_engines_answer_alike(steps in proptest::collection::vec(any_step(), 1..60)) {
+    fn disk_engines_match_memory_engine(steps in proptest::collection::vec(any_step(), 1..60)) {
         for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_compiled_in()) {
             let mut memory = MemoryFixture::default();
             let mut disk = DiskFixture::new(kind);
@@ -483,7 +483,7 @@ proptest! {
     /// After a power cut the memory engine holds the state after some prefix of the commits, and
     /// never loses a synced one.
     #[test]
-    fn a_crash_keeps_a_prefix_of_whole_commits(
+    fn crash_keeps_prefix_of_whole_commits(
         steps in proptest::collection::vec(any_step(), 1..40),
         seed: u64,
     ) {

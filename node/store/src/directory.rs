@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_has_one_user_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         let second = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_and_left_alone() {
+    fn newer_format_is_rejected_without_changes() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), "quorate store 6\n").unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_keeps_its_engine_whatever_the_default_and_the_format() {
+    fn directory_keeps_engine_across_default_and_format_changes() {
         let by_default = |default_engine| DiskOptions {
             default_engine,
             ..DiskOptions::default()
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_has_this_marker() {
+    fn new_directory_starts_at_format_3() {
         let dir = tempfile::tempdir().unwrap();
         DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_an_earlier_release_is_left_alone_and_the_way_over_is_named() {
+    fn older_format_is_rejected_with_migration_advice() {
         let dir = tempfile::tempdir().unwrap();
         let files = [("FORMAT", "quorate store 1\n"), ("mark", "old")];
         for (name, text) in files {
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn an_illegible_or_missing_format_is_refused() {
+    fn invalid_or_missing_format_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), [0xff, 0]).unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_becomes_private_unless_it_has_other_files() {
+    fn directory_gets_mode_700_unless_it_has_foreign_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let mode_when_open = || {
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_quarantined_is_ever_overwritten() {
+    fn quarantined_engines_get_distinct_paths() {
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         for expected in ["engine.refused-1", "engine.refused-2"] {

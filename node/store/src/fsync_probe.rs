@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probe_leaves_nothing_behind() {
+    fn fdatasync_probe_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Duration::ZERO < fdatasync_probe(dir.path()).unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

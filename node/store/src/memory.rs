@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_journal_is_noticed_until_the_node_has_dealt_with_it() {
+    fn corrupt_journal_is_reported_until_cleared() {
         let mut engine = with_synced_writes(&[put("a", "1"), put("a", "2"), put("b", "1")]);
         assert!(engine.crash_with_corruption(&mut Pcg64Mcg::new(1)));
         assert!(engine.reopen().lost_writes.is_some());
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_engine_starts_empty_and_says_so() {
+    fn unopenable_engine_restarts_empty_and_reports_loss() {
         let mut engine = with_synced_writes(&[put("a", "1")]);
         engine.fail_next_open();
         engine.kill();
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_leaves_is_up_to_chance() {
+    fn commit_with_failed_sync_may_or_may_not_survive_crash() {
         let mut found = BTreeSet::new();
         for seed in 0..32 {
             let mut engine = with_synced_writes(&[put("a", "1")]);
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_of_the_directory_does_not_know_that_it_is_old() {
+    fn restored_snapshot_reports_no_lost_writes() {
         let mut engine = with_synced_writes(&[put("a", "1")]);
         let backup = engine.snapshot();
         engine.commit(&[put("a", "2")], Persist::Now).unwrap();
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn a_faulty_disk_loses_and_misdirects_puts() {
+    fn injected_faults_lose_and_misdirect_puts() {
         let mut engine = with_synced_writes(&[put("a", "1"), put("b", "1")]);
         engine.lose_next_put();
         engine.commit(&[put("a", "2")], Persist::Now).unwrap();
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn rot_changes_what_is_read() {
+    fn injected_corruption_affects_reads_until_overwritten() {
         let kinds = [
             ValueCorruption::Flip,
             ValueCorruption::Truncate,

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_come_in_the_order_of_the_commands() {
+    fn completions_preserve_command_order() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         let completions = worker.execute([
             read(1),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn without_sync_only_the_nodes_own_facts_are_durable() {
+    fn interval_durability_syncs_metadata_but_not_records() {
         let durability = Durability::Interval { ms: 100 };
         let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let object = worker.execute([put(1, Table::Objects, b"a")]);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_sync_nothing_is_acknowledged() {
+    fn failed_sync_fails_all_later_commands() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let first = worker.execute([put(1, Table::Objects, b"a"), read(2)]);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_writes_and_serves_reads() {
+    fn full_disk_rejects_writes_and_serves_reads() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.execute([put(1, Table::Objects, b"a")]);
         worker.engine_mut().set_full(true);

@@ -68,7 +68,7 @@ fn write_on_side(lan: &NetnsCluster, nodes: &[usize], side: &str, before: &BTree
 /// Both sides of a network split accept all writes. Afterwards, every node shows what either side has
 /// acknowledged, and nothing that was replaced.
 #[test]
-fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards() {
+fn writes_on_both_sides_of_network_partition_merge_after_heal() {
     let lan = NetnsCluster::with_nodes(5);
     let mut shell = lan.shell(1);
     let before = (0..KEYS).map(|number| {
@@ -150,7 +150,7 @@ fn check_all_serve(lan: &NetnsCluster, nodes: [(usize, &[usize]); 3], old: &Repl
 /// partial and in a full network partition, a node must read every key of which it reaches a replica, never
 /// report an existing key as missing, and accept writes. No write may be lost.
 #[test]
-fn both_sides_of_a_partitioned_network_read_and_write() {
+fn partial_and_full_network_partitions_allow_reads_and_writes() {
     let lan = NetnsCluster::with_nodes(5);
     let mut shell = lan.shell(1);
     let mut old = ReplicasByKey::new();
@@ -213,7 +213,7 @@ fn plan_digest(lan: &NetnsCluster, by: usize) -> String {
 /// The minority cannot commit a ring change, and says so, whether or not it already knows that it is
 /// the minority. After the network heals, its operator learns that the majority's change has won.
 #[test]
-fn of_two_changes_committed_on_the_two_sides_of_a_split_one_wins_and_the_other_is_told() {
+fn majority_ring_change_wins_over_minority_in_network_partition() {
     let lan = NetnsCluster::with_nodes(5);
     lan.ok(1, &["ring", "stage", "weight", "n1", "2"]);
     let lost = plan_digest(&lan, 1);

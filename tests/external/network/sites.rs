@@ -69,7 +69,7 @@ fn write_and_read(lan: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -
 /// Each site reads and writes while it is cut off, also after all nodes have restarted. Afterwards both
 /// have every acknowledged write, although nobody asks for a repair.
 #[test]
-fn each_site_works_alone_in_a_network_partition_and_the_sites_become_equal_afterwards() {
+fn partitioned_sites_serve_alone_and_converge_after_heal() {
     let mut lan = NetnsCluster::in_sites(&SITES, 6);
     let (context, _) = put(&mut lan.shell(1), "both", "before", None);
     retry(&lan, 1, "cluster wait-converged");
@@ -163,7 +163,7 @@ fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
 /// A new site gets all keys, and serves them alone. When it is removed, it hands over what it has
 /// acknowledged, and keeps no record.
 #[test]
-fn a_site_is_added_and_removed_under_load() {
+fn site_is_added_and_removed_under_load() {
     let mut lan = NetnsCluster::in_sites(&SITES, 3);
     let mut written = write_and_read(&lan, EU, "before");
     lan.start_nodes(3);

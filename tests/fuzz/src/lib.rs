@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn every_target_survives_its_seeds_and_its_corpus() {
+    fn fuzz_targets_pass_on_seeds_and_corpus() {
         thread::scope(|scope| {
             for target in &TARGETS {
                 let thread = thread::Builder::new()

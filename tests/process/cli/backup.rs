@@ -8,7 +8,7 @@ use serde_json::json;
 /// Backups carry data across changes of the nodes' formats, so every release must restore this
 /// fixture. Never regenerate it: it stands for the backups that users have.
 #[test]
-fn a_backup_of_format_1_is_restored() {
+fn restore_reads_backup_format_1() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/since");
     let fixture = fixture.to_str().unwrap();
     let dev = DevCluster::start();
@@ -37,7 +37,7 @@ fn a_backup_of_format_1_is_restored() {
 
 /// Release 0.2.0 has made this fixture. Never regenerate it either.
 #[test]
-fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
+fn restore_reads_0_2_0_backup_with_all_modes_and_index() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/0.2.0");
     let dev = DevCluster::start();
     dev.ok(&["restore", fixture.to_str().unwrap()]);
@@ -71,7 +71,7 @@ fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
 }
 
 #[test]
-fn values_that_have_expired_since_replace_nothing() {
+fn restore_skips_expired_values() {
     let dev = DevCluster::start();
     // On a busy machine, the value may expire before the backup reads it.
     for ttl in ["2s", "10s", "60s"] {
@@ -103,7 +103,7 @@ fn values_that_have_expired_since_replace_nothing() {
 }
 
 #[test]
-fn a_merge_keeps_a_resolved_conflict() {
+fn restore_merge_does_not_revive_resolved_siblings() {
     let dev = DevCluster::start();
     for value in ["milk", "salt", "tea"] {
         dev.ok(&["put", "default", "cart", value, "--w", "3"]);
@@ -119,7 +119,7 @@ fn a_merge_keeps_a_resolved_conflict() {
 }
 
 #[test]
-fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
+fn resumed_backup_does_not_mix_dropped_and_recreated_bucket() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "day", "--mode", "lww"]);
     dev.ok(&["put", "day", "old", "v"]);
@@ -152,7 +152,7 @@ fn a_bucket_that_is_dropped_during_a_backup_is_not_mixed_with_its_successor() {
 }
 
 #[test]
-fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
+fn restore_keeps_bucket_settings_and_may_exceed_sibling_limit() {
     let dev = DevCluster::start();
     for value in ["a", "b", "c"] {
         dev.ok(&["put", "default", "k", value]);
@@ -183,7 +183,7 @@ fn a_restore_keeps_the_settings_of_a_bucket_and_may_exceed_its_limits() {
 }
 
 #[test]
-fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
+fn import_fails_on_unclosed_quote_or_dropped_bucket() {
     let dev = DevCluster::shared_with_bucket("quotes");
     let table = ["import", "quotes", "-", "--format=csv", "--key=id"];
     assert!(dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"").status.success());
@@ -208,7 +208,7 @@ fn an_import_fails_at_an_open_quote_and_if_its_bucket_is_dropped() {
 }
 
 #[test]
-fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
+fn incremental_backup_omits_expired_counter_increments() {
     let dev = DevCluster::start();
     for line in [
         "bucket create hits --mode counter --feed 1h",
@@ -227,7 +227,7 @@ fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
 }
 
 #[test]
-fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
+fn partial_restore_changes_selected_keys_and_reports_missing() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create partly --mode lww"));
     let keys = ["a", "ab", "b1", "b2", "new"];
@@ -256,7 +256,7 @@ fn a_partial_restore_changes_only_the_selected_keys_and_reports_missing_ones() {
 }
 
 #[test]
-fn an_incremental_backup_of_a_bucket_that_became_sorted_has_no_old_keys() {
+fn incremental_backup_of_recreated_sorted_bucket_omits_old_keys() {
     let dev = DevCluster::shared_with_bucket("resorted");
     for line in [
         "put resorted old v",
@@ -272,7 +272,7 @@ fn an_incremental_backup_of_a_bucket_that_became_sorted_has_no_old_keys() {
 }
 
 #[test]
-fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
+fn restore_adds_revocations_but_grants_only_in_new_cluster() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     let unknown = old.ok(&words("access revoke --id 0123456789abcdef")).json;
     assert!(unknown["warning"].is_string());
@@ -312,7 +312,7 @@ fn a_restore_adds_revocations_and_widens_grants_only_in_a_new_cluster() {
 }
 
 #[test]
-fn a_base_backup_supplies_revocations_but_no_outdated_values() {
+fn corrupt_incremental_backup_takes_only_revocations_from_base() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for line in [
         "put default k old",
@@ -343,7 +343,7 @@ fn a_base_backup_supplies_revocations_but_no_outdated_values() {
 }
 
 #[test]
-fn a_killed_restore_finishes_its_grants_but_never_opens_other_data() {
+fn killed_restore_resumes_grants_without_exposing_other_data() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for user in 0..20 {
         old.ok(&words(&format!("access grant u{user} --read *")));
@@ -380,7 +380,7 @@ fn a_killed_restore_finishes_its_grants_but_never_opens_other_data() {
 }
 
 #[test]
-fn a_strong_key_is_restored_without_a_change_of_its_bucket() {
+fn strong_key_restore_increments_version_by_one() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create fenced --mode strong"));
     dev.ok(&words("put fenced k good"));

@@ -54,7 +54,7 @@ fn forge_backup(dev: &DevCluster, change: impl FnOnce(&mut Value)) -> PathBuf {
 }
 
 #[test]
-fn a_forged_backup_reaches_nothing_outside_its_directory() {
+fn forged_backup_cannot_escape_its_directory() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("put default k v"));
     dev.ok(&words("backup good"));
@@ -133,7 +133,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
 
 #[cfg(not(feature = "encryption"))]
 #[test]
-fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
+fn encrypted_backup_fails_without_encryption_feature() {
     let dev = DevCluster::shared_with_bucket("secrets");
     dev.ok(&words("put secrets k v"));
     fs::write(dev.dir.path().join("recipients"), ANNA_PUBLIC).unwrap();
@@ -146,7 +146,7 @@ fn without_the_feature_an_encrypted_backup_fails_and_writes_nothing() {
 
 #[cfg(feature = "encryption")]
 #[test]
-fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key() {
+fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     let dev = DevCluster::start();
     let path = |name: &str| dev.dir.path().join(name);
     fs::write(path("anna"), format!("# a comment\n{ANNA_SECRET}\n")).unwrap();

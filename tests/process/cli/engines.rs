@@ -19,7 +19,7 @@ pub(super) fn assert_start_fails(dev: &DevCluster, why: &str) {
 }
 
 #[test]
-fn a_wrong_engine_stops_the_start_and_changes_nothing() {
+fn wrong_engine_fails_startup_without_changing_files() {
     let dev = DevCluster::with_nodes(1);
     assert_eq!(dev.engine(1), DEFAULT_ENGINE);
     dev.ok(&words("put default k v"));

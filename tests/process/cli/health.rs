@@ -41,7 +41,7 @@ fn wait_for_condition(dev: &DevCluster, number: u16, condition: &str, is_ready: 
 }
 
 #[test]
-fn a_full_disk_and_former_members_are_reported_wherever_they_matter() {
+fn full_disk_and_removed_members_appear_in_status_and_health() {
     let dev = DevCluster::with_nodes(4);
     dev.node("stop", 2);
     let config = dev.path("node2/node.toml");
@@ -85,7 +85,7 @@ fn a_full_disk_and_former_members_are_reported_wherever_they_matter() {
 }
 
 #[test]
-fn an_invalid_certificate_is_critical_only_if_peers_reject_it() {
+fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     let dev = DevCluster::with_nodes(1);
     let issue = |options: &str| {
         fs::remove_dir_all(dev.path("node1/tls")).unwrap();

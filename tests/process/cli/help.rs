@@ -16,7 +16,7 @@ fn stdout_of(args: &[&str]) -> String {
 }
 
 #[test]
-fn the_manual_and_the_completions_know_every_command() {
+fn man_pages_completions_and_help_cover_all_commands() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man1");
     stdout_of(&["man", pages.to_str().unwrap()]);
@@ -46,7 +46,7 @@ fn the_manual_and_the_completions_know_every_command() {
 }
 
 #[test]
-fn a_manual_that_cannot_be_written_is_an_error() {
+fn man_fails_on_unwritable_directory() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
@@ -56,7 +56,7 @@ fn a_manual_that_cannot_be_written_is_an_error() {
 }
 
 #[test]
-fn who_reads_no_further_ends_the_program_quietly() {
+fn closed_stdout_exits_without_error() {
     // The output exceeds the buffer of a pipe, and the reader takes only one line.
     let mut child = Command::new(quorate())
         .args(["completions", "zsh"])
@@ -74,7 +74,7 @@ fn who_reads_no_further_ends_the_program_quietly() {
 }
 
 #[test]
-fn a_newcomer_is_told_what_to_do_next() {
+fn usage_errors_suggest_next_command() {
     let dir = tempfile::tempdir().unwrap();
     for (args, advice) in [
         (&["get", "default", "k"][..], "dev` starts a local cluster"),
@@ -106,7 +106,7 @@ fn a_newcomer_is_told_what_to_do_next() {
 }
 
 #[test]
-fn an_error_has_the_format_that_was_asked_for() {
+fn usage_errors_honour_json_output() {
     for args in [
         &["frobnicate", "-o", "json"][..],
         &["-ojson", "ring", "comit"],
@@ -120,7 +120,7 @@ fn an_error_has_the_format_that_was_asked_for() {
 }
 
 #[test]
-fn git_is_kept_from_keys() {
+fn tls_commands_add_keys_to_gitignore() {
     let dir = tempfile::tempdir().unwrap();
     let make = |command: &str| {
         let output = Command::new(quorate())

@@ -16,7 +16,7 @@ fn import(dev: &DevCluster, args: &[&str], input: &[u8]) -> CliResult {
 }
 
 #[test]
-fn counters_are_imported_from_tables_and_restored_with_their_ends() {
+fn counters_import_from_csv_and_restore_with_expiry() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create quota --mode counter"));
     let value = |key| dev.ok(&["get", "quota", key]).values().concat();
@@ -46,7 +46,7 @@ fn counters_are_imported_from_tables_and_restored_with_their_ends() {
 }
 
 #[test]
-fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
+fn repeated_import_renews_ttl_and_overwrites_changes() {
     let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "strong"] {
         let again = || {
@@ -72,7 +72,7 @@ fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
 }
 
 #[test]
-fn files_that_only_look_like_keys_and_values_are_refused() {
+fn import_rejects_unsupported_file_formats() {
     let dev = DevCluster::shared_with_bucket("formats");
     let snapshot = b"REDIS0011\xfa\tredis-ver\x057.2.4\xfa\nredis-bits\xc0@\tx\n";
     for (args, input, why) in [
@@ -115,7 +115,7 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
 }
 
 #[test]
-fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
+fn import_accepts_short_rows_and_rejects_extra_columns() {
     let dev = DevCluster::shared();
     for (format, separator) in [("csv", ","), ("tsv", "\t")] {
         dev.ok(&["bucket", "create", format]);
@@ -130,7 +130,7 @@ fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
 }
 
 #[test]
-fn doubtful_rows_get_a_warning_with_their_line() {
+fn import_warns_about_suspicious_rows_with_line_number() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create doubts --sorted"));
     for (format, table, warning) in [
@@ -163,7 +163,7 @@ fn padded_sort_keys_are_listed_in_numeric_order() {
 }
 
 #[test]
-fn hashes_of_a_snapshot_become_documents() {
+fn rdb_import_converts_hashes_to_documents() {
     let dev = DevCluster::shared();
     for (bucket, option) in [("hashes", ""), ("sorted-hashes", " --sorted")] {
         dev.ok(&words(&format!(
@@ -199,7 +199,7 @@ fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
 }
 
 #[test]
-fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
+fn rdb_import_preserves_redis_types_and_expiry() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create redis --mode strong"));
     dev.ok(&words("bucket create redis-1 --mode strong --sorted"));
@@ -264,7 +264,7 @@ fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
 }
 
 #[test]
-fn new_keys_are_imported_beside_existing_repeated_and_invalid_ones() {
+fn batched_import_handles_existing_duplicate_and_invalid_keys() {
     let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "document"] {
         let bucket = &format!("paged-{mode}")[..];

@@ -192,7 +192,7 @@ fn rotate(cluster: &InitCluster, step: &str, client: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
+fn ca_and_token_secret_rotate_under_load() {
     let mut cluster = InitCluster::start();
     let old_token = cluster.token();
     let before = cluster.run_as("cluster", "put default cart milk");
@@ -231,7 +231,7 @@ fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
 }
 
 #[test]
-fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
+fn ca_rotation_warns_about_missed_node_before_lockout() {
     let cluster = InitCluster::start();
     let step_without_n3 = |step: &str| {
         cluster.ok(&format!("tls rotate {step} {ALL_TLS_DIRS}"));
@@ -266,7 +266,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
 }
 
 #[test]
-fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
+fn ca_rotation_steps_are_ordered_and_repeatable() {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| run_in(dir.path(), &words(line));
     let read = |file: &str| fs::read_to_string(dir.path().join("cluster").join(file)).unwrap();
@@ -312,7 +312,7 @@ fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
 }
 
 #[test]
-fn init_writes_sites_zones_and_names_and_overwrites_nothing() {
+fn init_writes_sites_zones_and_aliases_without_overwriting() {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| run_in(dir.path(), &words(line));
     let read = |file: &str| fs::read_to_string(dir.path().join("cluster").join(file)).unwrap();

@@ -27,7 +27,7 @@ fn to_string_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill() {
+fn added_node_joins_ring_and_survives_kill() {
     let dev = DevCluster::start();
     for number in 0..20 {
         dev.ok(&["put", "default", &format!("k{number}"), "v", "--w", "3"]);
@@ -181,7 +181,7 @@ impl Drop for ManualCluster {
 }
 
 #[test]
-fn a_cluster_is_founded_by_one_node_and_grows_by_those_that_join() {
+fn cluster_bootstraps_from_one_node_and_grows_by_joins() {
     let mut nodes = ManualCluster::new();
     let nothing = parse_output(&nodes.serve(1, &[]).output().unwrap());
     assert_eq!((nothing.exit, nothing.code()), (2, "invalid_argument"));
@@ -245,7 +245,7 @@ fn kill(mut child: Child) {
 }
 
 #[test]
-fn who_has_another_name_address_or_cluster_does_not_get_in() {
+fn join_rejects_duplicate_name_and_foreign_ca() {
     let mut nodes = ManualCluster::new();
     nodes.start(1, &["--bootstrap"]);
     nodes.wait_for_states(&[("m1", "up")]);
@@ -291,7 +291,7 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
 }
 
 #[test]
-fn whether_nodes_may_stop_is_asked_before_they_are() {
+fn cluster_check_reports_whether_nodes_may_stop() {
     let dev = DevCluster::start();
     let one = dev.ok(&["cluster", "check", "--down", "n2"]);
     assert_eq!(one.json["ok"], true);

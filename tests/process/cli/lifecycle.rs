@@ -11,7 +11,7 @@ use quorate_harness::{DevCluster, JsonRepl, quorate, signal, spawn, wait_for_for
 use serde_json::Value;
 
 #[test]
-fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
+fn failed_dev_start_cleans_up_and_can_be_retried() {
     let dev = DevCluster::unstarted();
     let taken = UdpSocket::bind(dev.ports.quic(2)).unwrap();
     let failed = dev.start_nodes();
@@ -41,7 +41,7 @@ fn a_cluster_that_cannot_start_leaves_nothing_and_can_be_tried_again() {
 }
 
 #[test]
-fn the_commands_that_dev_prints_work_as_they_are() {
+fn dev_prints_commands_that_run_verbatim() {
     let dev = DevCluster::unstarted();
     let mut up = dev.dev_command(&["--detach"]);
     let printed = String::from_utf8(up.output().unwrap().stdout).unwrap();
@@ -64,7 +64,7 @@ fn the_commands_that_dev_prints_work_as_they_are() {
 }
 
 #[test]
-fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
+fn foreground_dev_accepts_commands_and_stops_on_sigterm() {
     let dev = DevCluster::unstarted();
     let mut repl = JsonRepl::start(&mut dev.dev_command(&["--output", "json"]));
     assert_eq!(repl.read_response()["ready"], true);
@@ -91,7 +91,7 @@ fn a_cluster_in_the_foreground_takes_commands_and_ends_with_its_program() {
 }
 
 #[test]
-fn a_cluster_whose_output_nobody_reads_does_not_stay() {
+fn dev_stops_nodes_when_stdout_is_closed() {
     let dev = DevCluster::unstarted();
     let mut child = spawn(&mut dev.dev_command(&["--output", "json"]));
     drop(child.stdout.take());
@@ -109,7 +109,7 @@ fn a_cluster_whose_output_nobody_reads_does_not_stay() {
 }
 
 #[test]
-fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
+fn serve_reuses_dev_node_data_and_stops_cleanly_on_sigterm() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("stop", 1);
@@ -127,7 +127,7 @@ fn a_node_started_by_hand_is_the_same_node_and_stops_gracefully_at_sigterm() {
 }
 
 #[test]
-fn options_come_from_the_environment_too_and_verbose_tells_more() {
+fn environment_variables_set_options_and_verbose_logs() {
     let dev = DevCluster::shared_with_bucket("options");
     dev.ok(&["put", "options", "k", "v", "--w", "3"]);
     let mut get = dev.text_command(&[]);
@@ -152,7 +152,7 @@ fn options_come_from_the_environment_too_and_verbose_tells_more() {
 }
 
 #[test]
-fn what_is_watched_is_told_when_it_changes() {
+fn status_watch_reports_node_state_changes() {
     let dev = DevCluster::start();
     let mut watch = JsonRepl::start(&mut dev.command(&["cluster", "status", "--watch"]));
     let state = |status: &Value| status["nodes"][1]["state"].as_str().map(str::to_owned);

@@ -10,7 +10,7 @@ fn draining_flags(dev: &DevCluster) -> Vec<bool> {
 }
 
 #[test]
-fn a_cluster_is_looked_after_by_the_command_line() {
+fn verify_scrub_drain_and_check_succeed_on_healthy_cluster() {
     let dev = DevCluster::start();
     for key in ["a", "b", "c"] {
         dev.ok(&["put", "default", key, "v", "--w", "3"]);

@@ -11,7 +11,7 @@ fn assert_isolated(dev: &DevCluster, number: u16) {
 }
 
 #[test]
-fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
+fn dev_cut_separates_nodes_but_not_clients_and_survives_restart() {
     let dev = DevCluster::start();
     let cut = dev.ok(&["dev", "cut", "n3"]);
     assert_eq!(cut.json["sides"], json!([["n1", "n2"], ["n3"]]));
@@ -38,7 +38,7 @@ fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
 }
 
 #[test]
-fn cuts_add_up_and_a_new_node_joins_the_largest_side() {
+fn dev_cuts_accumulate_and_new_node_joins_largest_side() {
     let dev = DevCluster::start();
     dev.fails(2, "invalid_argument", &["dev", "cut", "n1,n2,n3"]);
     dev.fails(2, "invalid_argument", &["dev", "cut", "n4"]);
@@ -50,7 +50,7 @@ fn cuts_add_up_and_a_new_node_joins_the_largest_side() {
 }
 
 #[test]
-fn a_node_that_other_machines_can_reach_cannot_be_cut() {
+fn dev_cut_requires_loopback_address_and_cut_file() {
     let dev = DevCluster::start();
     dev.node("stop", 1);
     let listen = format!("0.0.0.0:{}", dev.ports.quic(1).port());

@@ -4,7 +4,7 @@ use quorate_harness::{DevCluster, parse_output, cli_output::json_lines, words};
 use serde_json::json;
 
 #[test]
-fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() {
+fn numeric_index_reports_skipped_values_until_reimport() {
     let dev = DevCluster::shared_with_bucket("cards");
     let import = |options: &str| {
         let line = format!("import cards - --format csv {options}");
@@ -35,7 +35,7 @@ fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() 
 }
 
 #[test]
-fn a_variable_that_is_not_set_widens_nothing() {
+fn empty_arguments_never_widen_ranges_or_drop_conditions() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create users --mode strong --sorted"));
     dev.ok(&words("index create users by-city /city"));

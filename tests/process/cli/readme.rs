@@ -121,19 +121,19 @@ fn run_on_dev(dev: &DevCluster, steps: &[ConsoleStep<'_>]) {
 }
 
 #[test]
-fn the_story_in_the_readme_is_true() {
+fn readme_and_ring_change_examples_match_output() {
     let dev = DevCluster::start();
     run_on_dev(&dev, &section_steps(README, "Five minutes"));
     run_on_dev(&dev, &section_steps(CHANGE_RING_DOC, "Change the ring"));
 }
 
 #[test]
-fn the_story_of_waiting_feeds_and_locks_is_true() {
+fn feed_and_lock_doc_examples_match_output() {
     run_on_dev(&DevCluster::start(), &section_steps(FEEDS_DOC, "Try it"));
 }
 
 #[test]
-fn the_story_of_two_applications_is_true() {
+fn access_control_doc_examples_match_output() {
     run_on_dev(
         &DevCluster::start(),
         &section_steps(ACCESS_DOC, "Two applications on one cluster"),
@@ -141,7 +141,7 @@ fn the_story_of_two_applications_is_true() {
 }
 
 #[test]
-fn the_story_of_two_sites_is_true() {
+fn multi_site_doc_examples_match_output() {
     let dev = DevCluster::unstarted();
     let mut up = dev.dev_command(&["--detach", "--sites", "eu=3,us=3", "--delay", "40ms"]);
     let output = up.output().unwrap();
@@ -151,7 +151,7 @@ fn the_story_of_two_sites_is_true() {
 }
 
 #[test]
-fn the_recipes_for_modelling_data_work() {
+fn data_modelling_doc_examples_match_output() {
     let dev = DevCluster::start();
     run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "A queue"));
     run_on_dev(&dev, &section_steps(DATA_TYPES_DOC, "Documents"));
@@ -168,7 +168,7 @@ impl Drop for KillOnDrop<'_> {
 }
 
 #[test]
-fn a_cluster_is_set_up_as_the_chapter_says() {
+fn deployment_doc_examples_match_output() {
     let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
     let _killer = KillOnDrop(dir.path());
@@ -191,7 +191,7 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
 
 /// The README's program equals the one in the library's documentation, which the doc tests compile.
 #[test]
-fn the_program_in_the_readme_is_the_one_in_the_library() {
+fn readme_rust_example_matches_doctest() {
     let program = README.split("```rust\n").nth(1).unwrap();
     let program = program.split("```").next().unwrap();
     assert!(program.lines().count() > 5);
@@ -201,7 +201,7 @@ fn the_program_in_the_readme_is_the_one_in_the_library() {
 }
 
 #[test]
-fn the_code_on_the_page_about_rust_is_that_in_the_library() {
+fn client_readme_examples_match_doctests() {
     for block in CLIENT_README.split("```rust\n").skip(1) {
         for line in block.split("```").next().unwrap().lines() {
             assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
@@ -210,7 +210,7 @@ fn the_code_on_the_page_about_rust_is_that_in_the_library() {
 }
 
 #[test]
-fn an_ellipsis_is_anything() {
+fn ellipsis_in_expected_output_matches_any_text() {
     assert!(matches_pattern("abc", "a…c") && matches_pattern("abc", "…") && matches_pattern("abc", "ab…"));
     assert!(!matches_pattern("abc", "a…b") && !matches_pattern("abc", "b…") && !matches_pattern("abc", "ab"));
 }

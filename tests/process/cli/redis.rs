@@ -23,7 +23,7 @@ fn call_over_tls(dev: &DevCluster, client: &Arc<ClientConfig>, command: &str) ->
 }
 
 #[test]
-fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed() {
+fn redis_port_uses_configured_bucket_and_reloads_certificate() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "redis-2026"]);
     dev.ok(&["put", "redis-2026", "k", "v"]);
@@ -59,7 +59,7 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
 }
 
 #[test]
-fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
+fn redis_database_creation_needs_admin_and_uses_three_replicas() {
     let dev = DevCluster::with_nodes(1);
     let ask = |role: &str, command: &str| {
         let ca = dev.path("ca");

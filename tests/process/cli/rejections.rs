@@ -5,7 +5,7 @@ use std::fs;
 use quorate_harness::{DevCluster, parse_output, run_in};
 
 #[test]
-fn bad_input_is_refused_and_harms_nothing() {
+fn invalid_arguments_are_rejected_without_side_effects() {
     let dev = DevCluster::shared_with_bucket("intact");
     let kept = dev.ok(&["put", "intact", "kept", "v"]);
     let long = "k".repeat(4_097);
@@ -62,7 +62,7 @@ fn bad_input_is_refused_and_harms_nothing() {
 }
 
 #[test]
-fn roles_decide_who_may_do_what() {
+fn client_certificate_role_limits_allowed_commands() {
     let dev = DevCluster::start();
     let other = DevCluster::with_nodes(1);
     let profile = |role: &str, ca: &str| {
@@ -130,7 +130,7 @@ fn roles_decide_who_may_do_what() {
 }
 
 #[test]
-fn a_node_refuses_what_is_not_its_own() {
+fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
     let dev = DevCluster::start();
     let other = DevCluster::with_nodes(1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);

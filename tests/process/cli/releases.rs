@@ -170,7 +170,7 @@ fn unfinalized_data_directory_is_rejected_unchanged() {
 }
 
 #[test]
-fn a_backup_of_0_3_0_is_restored_into_a_new_cluster() {
+fn backup_from_0_3_0_restores_into_new_cluster() {
     check_backup("0.3.0");
 }
 
@@ -182,8 +182,8 @@ fn check_backup(release: &str) {
     check_data(&dev);
 }
 
-quorate_harness::on_each_engine!(a_cluster_of_0_4_0_starts);
-fn a_cluster_of_0_4_0_starts(engine: &str) {
+quorate_harness::on_each_engine!(cluster_from_0_4_0_starts_and_finalizes);
+fn cluster_from_0_4_0_starts_and_finalizes(engine: &str) {
     let dev = start(&format!("0.4.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
@@ -191,6 +191,6 @@ fn a_cluster_of_0_4_0_starts(engine: &str) {
 }
 
 #[test]
-fn a_backup_of_0_4_0_is_restored_into_a_new_cluster() {
+fn backup_from_0_4_0_restores_into_new_cluster() {
     check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
 }

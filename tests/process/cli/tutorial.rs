@@ -146,7 +146,7 @@ fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
 }
 
 #[test]
-fn each_section_of_the_tutorial_shows_the_mechanism_that_it_names() {
+fn tutorial_sections_trigger_documented_mechanisms() {
     let dev = DevCluster::start();
     dev.wait_until_settled();
     let mut runner = TutorialRunner::new(&dev);

@@ -6,7 +6,7 @@ use quorate_client::{Client, blocking};
 use quorate_harness::{DevCluster, WAIT_MAX, wait_until};
 
 #[test]
-fn a_program_without_async_writes_reads_lists_and_deletes() {
+fn blocking_client_writes_reads_lists_and_deletes() {
     let dev = DevCluster::shared_with_bucket("blocking");
     // A burst of 300 requests would delay the other tests on the shared cluster.
     let builder = Client::builder(&dev.profile())
@@ -30,7 +30,7 @@ fn a_program_without_async_writes_reads_lists_and_deletes() {
 }
 
 #[test]
-fn no_write_replaces_a_value_that_the_program_has_not_read() {
+fn session_put_never_replaces_unread_sibling() {
     let dev = DevCluster::shared_with_bucket("unread");
     let client = blocking::Client::connect(&dev.profile()).expect("connects");
     let plain = client.bucket("unread");
@@ -52,7 +52,7 @@ fn no_write_replaces_a_value_that_the_program_has_not_read() {
 }
 
 #[test]
-fn both_sides_of_a_network_partition_update_one_key_and_lose_nothing() {
+fn updates_on_both_sides_of_network_partition_are_kept() {
     let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let add = |node: u16| {

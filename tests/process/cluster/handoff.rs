@@ -53,7 +53,7 @@ fn non_owners(owners: &[u16]) -> Vec<u16> {
 /// fallbacks are killed and restarted. All replicas must receive the write without any further
 /// request.
 #[test]
-fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traffic() {
+fn hints_survive_fallback_kill_and_are_delivered_without_traffic() {
     let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let owners = owners(&dev, "cart");
@@ -91,7 +91,7 @@ fn hints_survive_the_killing_of_who_keeps_them_and_are_handed_over_without_traff
 /// When all replicas are down, a fallback coordinates the write. Its version becomes a sibling of
 /// the versions on the replicas.
 #[test]
-fn a_key_whose_replicas_are_all_down_is_written_and_read_all_the_same() {
+fn fallbacks_serve_key_while_all_replicas_are_down() {
     let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let owners = owners(&dev, "cart");

@@ -17,7 +17,7 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
-fn nodes_find_each_other_without_dns_if_one_remembers_the_other() {
+fn nodes_connect_via_saved_address_when_dns_fails() {
     let dev = DevCluster::unstarted();
     let name = |n| format!("db{n}.invalid:{}", dev.ports.quic(n).port());
     let initial_member = |n| format!("{},http={}", name(n), dev.ports.http(n).port());

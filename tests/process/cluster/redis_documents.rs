@@ -8,7 +8,7 @@ use quorate_harness::{
 use serde_json::json;
 
 #[test]
-fn a_document_is_a_hash_of_its_top_fields() {
+fn hash_commands_operate_on_top_level_document_fields() {
     let dev = DevCluster::with_nodes(1);
     dev.retry(&words("bucket create redis --mode document"));
     dev.retry(&words("bucket create redis-1 --mode document --sorted"));
@@ -68,7 +68,7 @@ fn a_document_is_a_hash_of_its_top_fields() {
 }
 
 #[test]
-fn both_sides_of_a_network_partition_change_one_hash() {
+fn hash_changes_merge_after_network_partition() {
     let dev = DevCluster::start();
     dev.retry(&words("bucket create redis --mode document --r 2 --w 1"));
     dev.retry(&words(r#"patch redis k {"a":"0","b":"0","c":"0"} --w 3"#));

@@ -25,7 +25,7 @@ fn wait_for_blocked(redis: &mut RedisClient, count: usize) {
 }
 
 #[test]
-fn a_watch_and_a_scan_end_with_their_bucket() {
+fn bucket_drop_invalidates_watch_and_scan_cursor() {
     let dev = DevCluster::with_nodes(1);
     let [mut present, mut absent, mut other] = [(); 3].map(|()| RedisClient::open_ready(&dev, 1));
     (0..120).for_each(|key| assert_eq!(other.call(&format!("SET {key} old")), "+OK"));
@@ -42,7 +42,7 @@ fn a_watch_and_a_scan_end_with_their_bucket() {
 }
 
 #[test]
-fn a_scan_ends_in_the_contents_in_which_it_began() {
+fn scan_continues_in_old_bucket_generation_after_swap() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create redis --mode lww"));
     let mut redis = RedisClient::open_ready(&dev, 1);
@@ -61,7 +61,7 @@ fn a_scan_ends_in_the_contents_in_which_it_began() {
 }
 
 #[test]
-fn the_writes_of_a_pipeline_take_effect_in_order() {
+fn pipelined_writes_apply_in_order() {
     const ROUNDS: usize = 200;
     let dev = DevCluster::shared();
     let mut writer = RedisClient::select(&dev, 1, 5);
@@ -85,7 +85,7 @@ fn the_writes_of_a_pipeline_take_effect_in_order() {
 }
 
 #[test]
-fn a_client_may_write_its_whole_pipeline_before_it_reads() {
+fn large_pipeline_can_be_sent_before_reading_replies() {
     // 40 MB in each direction are more than the buffers of the sockets hold.
     const COMMANDS: usize = 400;
     let dev = DevCluster::with_nodes(1);
@@ -96,7 +96,7 @@ fn a_client_may_write_its_whole_pipeline_before_it_reads() {
 }
 
 #[test]
-fn a_transaction_on_several_keys_is_refused_by_default() {
+fn multi_key_transaction_is_rejected_by_default() {
     let dev = DevCluster::with_nodes(1);
     let mut redis = RedisClient::open_ready(&dev, 1);
     let mut other = RedisClient::open_ready(&dev, 1);
@@ -117,7 +117,7 @@ fn a_transaction_on_several_keys_is_refused_by_default() {
 }
 
 #[test]
-fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches() {
+fn in_order_setting_allows_multi_key_transaction_without_watch() {
     let dev = DevCluster::unstarted();
     let mut up = dev.dev_command(&words("--detach --nodes 1 --redis-multi in-order"));
     assert!(up.output().unwrap().status.success());
@@ -132,7 +132,7 @@ fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches()
 }
 
 #[test]
-fn a_script_is_one_atomic_step_through_any_node() {
+fn script_runs_atomically_through_any_node() {
     const ROUNDS: u64 = 30;
     let dev = DevCluster::shared();
     let add = "local sum = (redis.call('GET', KEYS[1]) or 0) + 1 redis.call('SET', KEYS[1], sum) return sum";
@@ -163,7 +163,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
 }
 
 #[test]
-fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_gets_none() {
+fn blocking_pops_are_served_in_order_and_skip_closed_clients() {
     let dev = DevCluster::start();
     let mut pusher = RedisClient::open_ready(&dev, 1);
     let mut watcher = RedisClient::open_ready(&dev, 2);
@@ -190,7 +190,7 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
 }
 
 #[test]
-fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
+fn queued_blocking_pop_takes_nothing_after_disconnect() {
     let dev = DevCluster::with_nodes(1);
     let mut gone = RedisClient::open_ready(&dev, 1);
     let mut other = RedisClient::open_ready(&dev, 1);
@@ -205,7 +205,7 @@ fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt(
 }
 
 #[test]
-fn a_client_may_send_a_pipeline_and_close_without_reading() {
+fn pipeline_completes_after_client_closes_without_reading() {
     let dev = DevCluster::with_nodes(1);
     let mut gone = RedisClient::open_ready(&dev, 1);
     let mut other = RedisClient::open_ready(&dev, 1);
@@ -216,7 +216,7 @@ fn a_client_may_send_a_pipeline_and_close_without_reading() {
 }
 
 #[test]
-fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
+fn bucket_ttl_is_visible_within_transaction_and_script() {
     let dev = DevCluster::with_nodes(1);
     dev.retry(&words("bucket create redis --mode strong --ttl 1h"));
     let mut redis = RedisClient::open_ready(&dev, 1);

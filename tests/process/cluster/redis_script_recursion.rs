@@ -52,7 +52,7 @@ fn deeply_nested_scripts() -> Vec<String> {
 }
 
 #[test]
-fn no_script_overflows_a_stack() {
+fn deeply_nested_scripts_do_not_overflow_native_stack() {
     let dev = DevCluster::with_nodes(1);
     let redis = &mut RedisClient::open_ready(&dev, 1);
     for source in deeply_nested_scripts() {

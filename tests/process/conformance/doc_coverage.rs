@@ -30,7 +30,7 @@ fn mentions_a_client(sentence: &str) -> bool {
 }
 
 #[test]
-fn each_sentence_about_a_client_has_a_case() {
+fn documented_client_behaviour_has_conformance_cases() {
     let mut sentences = Vec::new();
     collect_sentences(workspace(), &mut sentences);
     let quotes = conformance_cases::all().into_iter().flat_map(|case| case.doc_quotes);

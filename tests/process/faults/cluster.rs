@@ -39,8 +39,8 @@ use quorate_harness::{
     checked_writers::{sleep_during_fault, check_durability, with_writers},
 };
 
-on_each_engine!(acknowledged_writes_survive_the_killing_of_all_nodes_at_once);
-fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once(engine: &str) {
+on_each_engine!(acked_writes_survive_killing_all_nodes_at_once);
+fn acked_writes_survive_killing_all_nodes_at_once(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     with_writers(&dev, |_| {
         for _ in 0..2 {
@@ -51,7 +51,7 @@ fn acknowledged_writes_survive_the_killing_of_all_nodes_at_once(engine: &str) {
 }
 
 #[test]
-fn acknowledged_writes_survive_a_node_that_stands_still_and_comes_back() {
+fn acked_writes_survive_node_pause_and_restart() {
     check_durability(|dev| {
         dev.node("pause", 2);
         std::thread::sleep(Duration::from_secs(2));
@@ -79,7 +79,7 @@ fn package_index(count: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_goes_through_while_a_node_is_killed_and_reads_back_from_every_node() {
+async fn import_survives_node_kill_and_is_readable_from_every_node() {
     let dev = DevCluster::start();
     let index = package_index(3_000);
     let mut file = tempfile::NamedTempFile::new().unwrap();
@@ -145,7 +145,7 @@ fn max_value(got: &Got) -> u64 {
 /// With r = w = 1, nodes are killed and return without the latest writes. A session reads what it
 /// wrote, or gets an error, but never an older value.
 #[test]
-fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
+fn session_reads_stay_monotonic_across_node_kills() {
     let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let stop = Arc::new(AtomicBool::new(false));

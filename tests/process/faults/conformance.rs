@@ -40,7 +40,7 @@ struct LibraryRunner<'a> {
 }
 
 #[test]
-fn the_libraries_pass_all_cases() {
+fn client_libraries_pass_all_cases() {
     let dev = DevCluster::unstarted();
     let started = dev
         .dev_command(&words("--detach --sites eu=3,us=1"))

@@ -8,7 +8,7 @@ mod bench_quorums;
 use quorate_harness::DevCluster;
 
 #[test]
-fn nodes_with_several_threads_lose_nothing() {
+fn multi_threaded_nodes_lose_no_writes_across_kill() {
     let dev = DevCluster::start();
     for number in 1..=3 {
         dev.node("stop", number);
@@ -41,7 +41,7 @@ fn nodes_with_several_threads_lose_nothing() {
 }
 
 #[test]
-fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
+fn open_loop_bench_keeps_its_rate_during_node_kill() {
     let dev = DevCluster::start();
     let load =
         "run --workload d --clients 16 --records 50 --rate 200 --duration 4s --verify --fault";
@@ -71,7 +71,7 @@ fn an_open_loop_keeps_its_rate_while_a_node_is_killed_and_new_records_come() {
 }
 
 #[test]
-fn range_reads_and_increments_are_measured_and_verified() {
+fn bench_verifies_range_counter_and_patch_workloads() {
     let dev = DevCluster::start();
     for workload in ["e", "counter", "patch"] {
         let load = "run --clients 8 --records 50 --warm-up 1s --duration 1s --verify --workload";

@@ -6,7 +6,7 @@ use quorate_client::{Client, ErrorCode};
 use quorate_harness::{DevCluster, WAIT_MAX, signal, wait_until, words};
 
 #[tokio::test]
-async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
+async fn revoked_certificate_loses_connections_even_after_renewal() {
     let dev = DevCluster::start();
     dev.ok(&words(
         "tls client --ca quorate-dev/ca --role write --name app --scoped --out quorate-dev/app",

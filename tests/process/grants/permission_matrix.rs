@@ -445,7 +445,7 @@ async fn check_quic(dev: &DevCluster, user: &str, rights: &[Permission]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_credential_may_send_exactly_its_requests() {
+async fn each_credential_is_allowed_exactly_its_permitted_requests() {
     let dev = DevCluster::with_nodes(1);
     let admin = HttpClient::new(&dev, 1);
     let commands = redis_rows(&mut RedisClient::open_ready(&dev, 1));

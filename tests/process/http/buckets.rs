@@ -3,7 +3,7 @@
 use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
 #[test]
-fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
+fn bucket_and_index_can_be_created_changed_and_dropped() {
     let dev = DevCluster::shared();
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
@@ -59,7 +59,7 @@ fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
 }
 
 #[test]
-fn a_node_without_a_majority_accepts_the_declaration_of_what_exists() {
+fn unchanged_bucket_put_succeeds_without_majority() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     let put = |path: &str, body: &str| {

@@ -4,7 +4,7 @@ use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[test]
-fn items_are_written_paged_and_found() {
+fn items_can_be_written_paged_and_found_by_index() {
     let dev = DevCluster::shared_with_bucket("unsorted");
     dev.ok(&words("bucket create chat --sorted"));
     dev.ok(&words("index create chat by-author /by"));
@@ -76,7 +76,7 @@ fn items_are_written_paged_and_found() {
 
 /// The worker of "A queue" in `model-data.md`. Each job sorts before all that came earlier.
 #[test]
-fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
+fn queue_worker_gets_all_jobs_regardless_of_arrival_order() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create jobs --sorted --mode strong"));
     let producer = HttpClient::new(&dev, 1);
@@ -113,7 +113,7 @@ fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
 }
 
 #[test]
-fn a_retried_increment_counts_once_across_a_network_partition() {
+fn retried_increment_counts_once_across_network_partition() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create likes --mode counter"));
     dev.ok(&words("dev cut n3"));
@@ -132,7 +132,7 @@ fn a_retried_increment_counts_once_across_a_network_partition() {
 }
 
 #[test]
-fn a_remove_that_cannot_read_gives_advice_that_works() {
+fn set_remove_without_read_quorum_suggests_lower_r() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create sets --sorted"));
     dev.ok(&words("add sets k m --w 3"));

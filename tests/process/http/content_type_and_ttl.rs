@@ -6,7 +6,7 @@ use serde_json::json;
 const HTML: (&str, &str) = ("Content-Type", "text/html; charset=utf-8");
 
 #[test]
-fn a_value_keeps_its_content_type() {
+fn content_type_is_stored_with_each_value() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create last --mode lww"));
     dev.ok(&words("bucket create exact --mode strong"));
@@ -93,7 +93,7 @@ fn a_value_keeps_its_content_type() {
 }
 
 #[test]
-fn a_ttl_is_renewed_without_the_value() {
+fn renew_changes_ttl_without_resending_value() {
     let dev = DevCluster::shared_with_bucket("renewed");
     dev.ok(&words("bucket create exact --mode strong"));
     let web = HttpClient::new(&dev, 1);
@@ -179,7 +179,7 @@ fn a_ttl_is_renewed_without_the_value() {
 }
 
 #[test]
-fn the_command_line_and_batches_renew_and_keep_the_type() {
+fn cli_and_batch_renew_keep_content_type() {
     let dev = DevCluster::shared_with_bucket("pages");
     let web = HttpClient::new(&dev, 1);
     let put = words("put pages page open --ttl 1h --content-type text/html");

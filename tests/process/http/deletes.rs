@@ -4,7 +4,7 @@ use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::json;
 
 #[test]
-fn a_delete_without_a_context_removes_the_value_or_is_refused() {
+fn delete_without_context_removes_value_or_is_rejected() {
     let dev = DevCluster::with_nodes(1);
     let web = HttpClient::new(&dev, 1);
     for mode in ["siblings", "lww", "counter", "strong"] {

@@ -13,7 +13,7 @@ use quorate_harness::{
 use serde_json::json;
 
 #[test]
-fn a_read_waits_until_its_entity_tag_differs() {
+fn long_poll_waits_until_etag_changes() {
     let dev = DevCluster::shared_with_bucket("tagged");
     dev.ok(&words("bucket create rooms --sorted"));
     let web = HttpClient::new(&dev, 1);
@@ -61,7 +61,7 @@ fn read_event_stream(web: &HttpClient, headers: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
+fn feed_is_served_as_pages_or_resumable_event_stream() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);

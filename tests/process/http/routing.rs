@@ -6,7 +6,7 @@ use quorate_harness::{DevCluster, http::HttpClient, wait_until, words};
 use serde_json::json;
 
 #[test]
-fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
+fn key_parameter_works_and_empty_or_repeated_ones_are_rejected() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create b --sorted --n 1 --feed 1h"));
     let web = HttpClient::new(&dev, 1);
@@ -47,7 +47,7 @@ fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
 }
 
 #[test]
-fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
+fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
     const SHOP_ORIGIN: &str = "https://shop.example";
     let dev = DevCluster::unstarted();
     let launch = |origin| {

@@ -64,7 +64,7 @@ fn assert_invalidated(dev: &DevCluster, saved: &EtagsAndCursors) {
 }
 
 #[test]
-fn no_tag_or_cursor_matches_after_a_drop_or_in_a_new_cluster_with_the_same_certificates() {
+fn etags_and_cursors_are_invalid_in_recreated_bucket_or_cluster() {
     let dev = DevCluster::with_nodes(1);
     let first = fill(&dev);
     dev.ok(&words("bucket drop flags --yes"));

@@ -51,7 +51,7 @@ fn get(dev: &DevCluster, client: &Arc<ClientConfig>, name: &'static str) -> io::
 }
 
 #[test]
-fn one_port_serves_http_and_https_with_a_certificate_that_can_be_renewed() {
+fn one_port_serves_http_and_https_and_reloads_certificate() {
     let dev = DevCluster::with_nodes(1);
     let plain = HttpClient::new(&dev, 1);
     assert_eq!(plain.put("/kv/default/k", b"v", &[]).status, 200);

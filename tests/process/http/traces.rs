@@ -75,7 +75,7 @@ fn has_replica_spans(spans: &[Span], trace: u128, replicas: &BTreeSet<&str>) -> 
 }
 
 #[test]
-fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
+fn forwarded_request_has_span_for_each_replica() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let dev = start("4", &collector);
     let spans = Arc::new(Mutex::new(Vec::new()));
@@ -134,7 +134,7 @@ fn a_traced_request_has_a_span_for_each_replica_even_if_it_is_forwarded() {
 }
 
 #[test]
-fn a_collector_that_hangs_and_then_dies_holds_up_no_request_and_no_stop() {
+fn hanging_trace_collector_blocks_neither_requests_nor_shutdown() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let dev = start("1", &collector);
     let web = HttpClient::new(&dev, 1);

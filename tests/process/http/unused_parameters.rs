@@ -108,7 +108,7 @@ fn check_batches(web: &HttpClient) {
 }
 
 #[test]
-fn unknown_and_unused_input_is_refused_by_name() {
+fn unknown_and_unused_parameters_are_rejected_by_name() {
     let dev = DevCluster::shared();
     let web = HttpClient::new(&dev, 1);
     dev.retry(&words("bucket create bucket --mode strong --sorted"));

@@ -19,7 +19,7 @@ fn get(key: &'static [u8]) -> Request {
 }
 
 #[tokio::test]
-async fn a_request_that_is_cancelled_is_not_answered() {
+async fn cancelled_request_gets_no_response() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;
@@ -40,7 +40,7 @@ async fn a_request_that_is_cancelled_is_not_answered() {
 }
 
 #[tokio::test]
-async fn clients_are_told_a_new_ring_without_asking() {
+async fn node_pushes_new_ring_to_clients() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
@@ -67,7 +67,7 @@ async fn clients_are_told_a_new_ring_without_asking() {
 }
 
 #[tokio::test]
-async fn clients_are_told_where_a_member_is_that_has_moved() {
+async fn node_pushes_changed_member_address_to_clients() {
     let cluster = EmbeddedCluster::new(2);
     let _node = cluster.start(0);
     let moves = cluster.start(1);

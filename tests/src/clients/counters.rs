@@ -656,7 +656,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_final_read_must_be_current_without_two_owners() {
+    fn counter_read_must_be_current_if_final_or_from_two_owners() {
         let is_current = |r, fallbacks| {
             let request = Request::Get(GetRequest {
                 r,

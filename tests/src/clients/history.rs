@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn ancestors_are_found_through_several_steps() {
+    fn ancestor_traversal_is_transitive() {
         let mut history = History::new(1);
         for seen in [&[][..], &[0], &[], &[1]] {
             history.push(op(seen));
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn values_name_their_operation() {
+    fn generated_value_starts_with_operation_index() {
         assert_eq!(value(OpIndex(9), 100).len(), 100);
         assert_eq!(value(OpIndex(9), 100)[..4], 9_u32.to_le_bytes());
     }

@@ -317,7 +317,7 @@ mod tests {
     const CODE: &str = "fn one() {\n    return 1;\n}\nfn two() {\n    return 1;\n}\n";
 
     #[test]
-    fn lines_are_replaced_in_the_function_that_is_meant() {
+    fn mutant_edits_only_named_function() {
         let mutant = Mutant::parse("all", TEXT).expect("it has the form");
         assert_eq!(mutant.edits[0].apply(CODE), Err(2));
         let mutants = [mutant];
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_bug_is_refused() {
+    fn malformed_mutant_file_is_rejected() {
         assert!(Mutant::parse("x", "").is_err());
         assert!(Mutant::parse("x", &TEXT.replace(" in fn two", "")).is_err());
         assert!(Mutant::parse("x", &TEXT.replace("# Breaks: all\n", "")).is_err());

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_replaces_its_own_row_and_keeps_the_others() {
+    fn recording_result_updates_only_its_row() {
         let source = tempfile::tempdir().unwrap();
         let file = source.path().join("tests/mutants/README.md");
         fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -306,7 +306,7 @@ esac
 "#;
 
     #[test]
-    fn results_are_written_as_they_come_and_a_resumed_run_skips_the_found_bugs() {
+    fn mutation_run_saves_results_and_resume_skips_detected() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         let program = dir.path().join("program");
@@ -352,7 +352,7 @@ esac
     }
 
     #[test]
-    fn a_named_test_must_fail_with_its_bug_and_pass_without() {
+    fn test_command_must_fail_with_mutant_and_pass_without() {
         let dir = tempfile::tempdir().unwrap();
         let mutants = dir.path().join("tests/mutants");
         fs::create_dir_all(&mutants).unwrap();
@@ -388,14 +388,14 @@ esac
     }
 
     #[test]
-    fn a_bug_that_needs_sites_meets_their_seeds_and_scenarios_first() {
+    fn multi_site_mutant_tries_site_seeds_and_scenarios_first() {
         let [other, site] = ["gc::a", "sites::b"].map(|path| Detector::Scenario(path.into()));
         let detectors = ordered_detectors("", 1, true, &[other.clone(), site.clone()]);
         assert_eq!(detectors, [Detector::seed(FIRST_SEED_WITH_SITES), site, other]);
     }
 
     #[test]
-    fn the_search_begins_with_the_last_finder() {
+    fn mutant_search_starts_with_last_detecting_test() {
         let usual = ["seed 0", "seed 1", "scenario `b`", "scenario `c`"];
         assert_eq!(order(""), usual);
         assert_eq!(order("scenario `gone`"), usual);

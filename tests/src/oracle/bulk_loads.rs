@@ -277,7 +277,7 @@ mod tests {
     use crate::test_cluster::TestCluster;
 
     #[test]
-    fn a_refusal_is_excused_only_while_most_clocks_are_wrong() {
+    fn rejected_write_is_exempt_only_if_most_clocks_are_wrong() {
         let mut cluster = TestCluster::new(1);
         let world = &mut cluster.world;
         world.faults_on = false;

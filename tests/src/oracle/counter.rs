@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_shows_how_often_each_increment_counts() {
+    fn counter_value_decodes_to_count_per_increment() {
         assert_eq!(increment_counts(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
         assert_eq!(increment_counts(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
     }

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_excuses_that_apply_are_counted_and_each_run_begins_at_zero() {
+    fn exemptions_count_only_when_applicable_and_reset_on_take() {
         assert!(!exempt_if(false, "bounds", "never"));
         assert!(exempt_if(true, "session", "lost"));
         let mut sum = ExemptionCounts::take();

@@ -717,7 +717,7 @@ mod tests {
     use crate::{options::Options, test_cluster::TestCluster};
 
     #[test]
-    fn a_refusal_for_siblings_is_judged_by_the_siblings_when_it_was_sent() {
+    fn sibling_limit_rejection_is_checked_at_send_time() {
         let mut options = Options::fault_free(1);
         options.limits.siblings_bytes_max = 400;
         let mut cluster = TestCluster::with_options(options);
@@ -749,7 +749,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_counts_only_for_reads_that_begin_after_its_registration() {
+    fn replica_counts_for_reads_only_after_registration() {
         let mut cluster = TestCluster::new(1);
         let [restarted, other] = [0, 1].map(|position| cluster.owner(0, position));
         cluster.world.crash(restarted, None);

@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_concurrent_patches_none_is_lost() {
+    fn checker_rejects_lost_concurrent_patch() {
         for (text, is_valid) in [(r#"{"a":1,"b":2}"#, true), (r#"{"b":2}"#, false)] {
             let mut register = Register::default();
             register.record_call(1, RegisterOp::Patch(r#"{"a":1}"#.into(), Precondition::Any));
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_may_see_a_write_before_that_is_answered_and_not_less_later() {
+    fn pending_write_once_read_must_stay_visible() {
         let mut register = Register::default();
         register.record_call(1, put(Precondition::Any));
         register.record_call(2, RegisterOp::Get);
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_expires_does_so_once() {
+    fn checker_rejects_value_reappearing_after_expiry() {
         let mut register = Register::default();
         register.record_call(1, RegisterOp::SetWithTtl(Bytes::from_static(b"a")));
         register.record_result(1, OpResult::Applied(Some(1), None), 0);
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_writes_under_one_condition_one_takes_effect() {
+    fn checker_rejects_two_successful_if_absent_writes() {
         let mut register = Register::default();
         for op in [1, 2] {
             register.record_call(op, put(Precondition::Absent));
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_without_an_answer_may_take_effect_later_and_only_once() {
+    fn pending_operation_may_apply_late_but_only_once() {
         let mut register = Register::default();
         register.record_call(1, RegisterOp::Increment(1));
         register.record_call(2, RegisterOp::Increment(1));
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_that_failed_for_certain_explains_nothing() {
+    fn checker_rejects_read_of_definitely_failed_write() {
         for is_certain in [false, true] {
             let mut register = Register::default();
             register.record_call(1, put(Precondition::Any));
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_of_a_write_is_checked_although_a_read_has_seen_it_first() {
+    fn checker_rejects_write_version_differing_from_earlier_read() {
         let mut register = Register::default();
         register.record_call(1, put(Precondition::Any));
         register.record_call(2, RegisterOp::Get);

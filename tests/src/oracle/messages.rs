@@ -726,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reply_to_a_digest_is_checked_as_a_receipt() {
+    fn digest_reply_is_checked_as_replica_ack() {
         assert_eq!(confirm_digest_after(|cluster, _| cluster.wait(100)), None);
         let after_leaving = confirm_digest_after(|cluster, owner| {
             let digest = cluster.stage(owner, &[(NodeChange::Leave, owner)]);

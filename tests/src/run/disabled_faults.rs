@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_are_written() {
+    fn disabled_fault_names_round_trip() {
         let all = DisabledFaults::singletons().fold(DisabledFaults::NONE, DisabledFaults::union);
         assert_eq!(DisabledFaults::parse(&all.to_string()), Some(all));
         assert_eq!(DisabledFaults::parse("crash,nonsense"), None);

@@ -291,7 +291,7 @@ mod tests {
     use crate::test_cluster::TestCluster;
 
     #[test]
-    fn only_a_record_that_another_owner_has_becomes_unlistable() {
+    fn injected_corruption_breaks_scans_only_if_another_copy_exists() {
         let mut cluster = TestCluster::new(71);
         let [node, second, third] = [0, 1, 2].map(|position| cluster.owner(0, position));
         cluster.put(node, 0, None);

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_plays_the_run_that_wrote_it() {
+    fn replay_line_round_trips() {
         let plan = RunSpec {
             seconds: Some(7),
             encode: false,
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variant_keeps_the_options_and_changes_the_random_choices() {
+    fn variant_changes_rng_seed_but_keeps_options() {
         let plan = RunSpec::new(77);
         let mut options = RunSpec { variant: 1, ..plan }.options();
         assert_ne!(options.seed, 77);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn other_options_are_noticed() {
+    fn replay_rejects_options_mismatch_and_malformed_line() {
         let line = "quorate-sim replay 'seed=3 options=0000000000000001'";
         let error = RunSpec::from_line(line).expect_err("those are not its options");
         assert!(matches!(error, ReplayError::OptionsMismatch { seed: 3, .. }));

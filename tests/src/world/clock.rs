@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drifting_clock_reaches_its_instants() {
+    fn drifting_clock_never_fires_timers_early() {
         for drift in [0, 1, 200, 5_000] {
             let mut clock = Clock::new(drift, -5_000);
             clock.boot(77_000_000_000);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn wall_clocks_can_be_wrong_in_both_directions() {
+    fn wall_clock_applies_positive_and_negative_offsets() {
         assert_eq!(Clock::new(0, -10).moment(0).wall_ms, WALL_START_MS - 10);
         assert_eq!(Clock::new(0, 10).moment(0).wall_ms, WALL_START_MS + 10);
     }

@@ -495,7 +495,7 @@ mod tests {
     use crate::Options;
 
     #[test]
-    fn an_unreadable_piece_hides_no_keys() {
+    fn unreadable_chunk_does_not_hide_keys() {
         let table = Table::Chunks;
         let keys = ["a", "b", "c"].map(Bytes::from);
         let puts = keys.clone().map(|key| {

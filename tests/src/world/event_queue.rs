@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_in_order_of_time_then_of_planning() {
+    fn events_pop_by_time_then_insertion_order() {
         let mut queue = EventQueue::default();
         for (at, name) in [(5, "c"), (1, "a"), (5, "d"), (2, "b")] {
             queue.push(at, name);

@@ -313,7 +313,7 @@ mod tests {
     use crate::options::Options;
 
     #[test]
-    fn a_cut_link_is_cut_in_one_direction() {
+    fn cut_link_drops_messages_in_one_direction() {
         let mut net = Network::new(3, Options::fault_free(1).net, 1);
         net.set_cut(0, 1, true);
         assert_eq!(net.send(5, 0, 1, 9), ArrivalTimes::default());
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clogged_link_delivers_when_it_is_free_again() {
+    fn stalled_link_delivers_after_stall_ends() {
         let mut net = Network::new(2, Options::fault_free(1).net, 1);
         net.stall(0, 1, 1_000_000_000);
         assert!(
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn without_reordering_messages_arrive_in_order() {
+    fn messages_arrive_in_order_without_reordering() {
         let mut options = Options::fault_free(1).net;
         options.delay_mean = 1_000_000;
         let mut net = Network::new(2, options, 1);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_link_takes_its_time_for_every_byte_and_drops_what_it_cannot_hold() {
+    fn bandwidth_limit_delays_by_size_and_drops_overflow() {
         let mut options = Options::fault_free(1).net;
         options.bandwidth = 1_000;
         let mut net = Network::new(2, options, 1);

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_generator_is_frozen() {
+    fn rng_output_matches_golden_values() {
         let mut rng = Rng::new(7, 1);
         let first: Vec<u64> = (0..4).map(|_| rng.next_u64()).collect();
         let mut again = Rng::new(7, 1);
@@ -119,14 +119,14 @@ mod tests {
     ];
 
     #[test]
-    fn the_exponential_has_its_mean() {
+    fn exponential_samples_have_requested_mean() {
         let mut rng = Rng::new(3, 9);
         let sum: u64 = (0..100_000).map(|_| rng.exponential(1_000)).sum();
         assert!((950..1_080).contains(&(sum / 100_000)), "{}", sum / 100_000);
     }
 
     #[test]
-    fn streams_of_one_seed_differ() {
+    fn rng_output_differs_by_stream_and_seed() {
         assert_ne!(Rng::new(1, 1).next_u64(), Rng::new(1, 2).next_u64());
         assert_ne!(Rng::new(1, 1).next_u64(), Rng::new(2, 1).next_u64());
     }

@@ -158,14 +158,14 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
 }
 
 #[test]
-fn a_request_is_taken_back_under_its_id() {
+fn cancel_frame_matches_golden_bytes() {
     let bytes = frame_of(|out| frame::append_cancel(out, 1));
     let golden = "0100000029000001010000000000000080";
     assert_eq!(hex(&bytes), golden);
 }
 
 #[test]
-fn what_a_session_has_seen_has_these_bytes() {
+fn session_token_matches_golden_bytes() {
     let token = SessionToken {
         keys: vec![KeyContexts {
             sort: Bytes::new(),
@@ -459,7 +459,7 @@ fn responses_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
 }
 
 #[test]
-fn requests_have_these_bytes() {
+fn requests_match_golden_bytes() {
     for (request, golden) in requests() {
         let encoded = request_bytes(&request);
         assert_eq!(hex(&encoded), golden, "{request:?}");
@@ -469,7 +469,7 @@ fn requests_have_these_bytes() {
 }
 
 #[test]
-fn answers_have_these_bytes() {
+fn responses_match_golden_bytes() {
     for (response, golden) in responses() {
         let encoded = response_bytes(&response);
         assert_eq!(hex(&encoded), golden, "{response:?}");
@@ -479,7 +479,7 @@ fn answers_have_these_bytes() {
 }
 
 #[test]
-fn hello_and_its_answer_have_these_bytes() {
+fn hello_and_reply_match_golden_bytes() {
     let hello = Hello::new(7, "c1", 3);
     let encoded = frame_of(|out| frame::append(out, kind::HELLO, 0, &hello).unwrap());
     assert_eq!(
@@ -501,7 +501,7 @@ fn hello_and_its_answer_have_these_bytes() {
 }
 
 #[test]
-fn every_kind_has_a_number_of_its_own() {
+fn frame_kind_numbers_are_stable() {
     let kinds = [
         (kind::GET, 1),
         (kind::PUT, 2),
@@ -537,7 +537,7 @@ fn every_kind_has_a_number_of_its_own() {
 }
 
 #[test]
-fn bytes_travel_as_bytes_and_cost_almost_nothing() {
+fn values_encode_as_binary_with_minimal_overhead() {
     let put = |size: usize| {
         request_bytes(&Request::Put(WriteRequest {
             value: Some(Bytes::from(vec![200; size])),
@@ -552,7 +552,7 @@ fn bytes_travel_as_bytes_and_cost_almost_nothing() {
 }
 
 #[test]
-fn an_unknown_kind_is_named() {
+fn unknown_frame_kind_is_reported_in_error() {
     assert!(matches!(
         Request::decode(kind::GET_REPLY, &[0x80]),
         Err(DecodeError::UnknownKind { kind: kind::GET_REPLY })
@@ -564,7 +564,7 @@ fn an_unknown_kind_is_named() {
 }
 
 #[test]
-fn bytes_after_the_body_are_refused() {
+fn trailing_bytes_after_body_are_rejected() {
     for tail in [
         &[0xc0][..],
         &[0xc1],
@@ -586,7 +586,7 @@ fn bytes_after_the_body_are_refused() {
 }
 
 #[test]
-fn missing_fields_of_a_request_get_their_defaults() {
+fn missing_request_fields_get_defaults() {
     // {"bucket": "b", "key": bin "k", "timeout_ms": 5}
     let body = b"\x83\xa6bucket\xa1b\xa3key\xc4\x01k\xaatimeout_ms\x05";
     let expected = GetRequest {
@@ -611,7 +611,7 @@ fn with_unknown_field(frame: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_request_with_an_unknown_field_is_refused() {
+fn unknown_request_field_is_rejected() {
     for (request, _) in requests() {
         let body = with_unknown_field(&request_bytes(&request));
         let error = Request::decode(request.kind(), &body).unwrap_err();
@@ -624,7 +624,7 @@ fn a_request_with_an_unknown_field_is_refused() {
 }
 
 #[test]
-fn an_unknown_field_of_an_answer_is_skipped() {
+fn unknown_response_field_is_ignored() {
     for (response, _) in responses_for_keys() {
         let body = with_unknown_field(&response_bytes(&response));
         assert_eq!(Response::decode(response.kind(), &body).unwrap(), response);
@@ -632,12 +632,12 @@ fn an_unknown_field_of_an_answer_is_skipped() {
 }
 
 #[test]
-fn a_limit_of_a_later_release_does_not_hide_its_error() {
+fn unknown_limit_name_decodes_as_other() {
     assert_eq!(decode_body::<Limit>(b"\xa5later").unwrap(), Limit::Other);
 }
 
 #[test]
-fn deep_nesting_is_refused() {
+fn deeply_nested_body_is_rejected() {
     let nested = |depth: usize| {
         let mut body = b"\x82\xa5items\x90\xa5later".to_vec();
         body.extend(std::iter::repeat_n(0x91, depth));
@@ -650,7 +650,7 @@ fn deep_nesting_is_refused() {
 }
 
 #[test]
-fn announced_lengths_are_not_believed() {
+fn huge_declared_lengths_fail_without_allocation() {
     // These tiny bodies claim huge lengths: a key of 4 GiB, and arrays of four billion prefix bytes,
     // siblings and skipped elements. Reserving memory for them would exhaust it.
     let requests: [(u16, &[u8]); 3] = [
@@ -670,7 +670,7 @@ fn announced_lengths_are_not_believed() {
 
 /// Generates any message kind number, known or unknown.
 #[test]
-fn every_error_code_has_its_word_on_the_wire() {
+fn error_codes_are_encoded_by_name() {
     for code in [
         ErrorCode::InvalidArgument,
         ErrorCode::UnknownBucket,

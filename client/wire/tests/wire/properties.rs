@@ -98,7 +98,7 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
 
 proptest! {
     #[test]
-    fn a_write_comes_back_as_it_went(write in any_write(), id in any::<u64>()) {
+    fn write_request_round_trips(write in any_write(), id in any::<u64>()) {
         let request = Request::Put(write);
         let mut out = BytesMut::new();
         request.append_to(&mut out, id).unwrap();
@@ -110,14 +110,14 @@ proptest! {
     }
 
     #[test]
-    fn an_answer_comes_back_as_it_went(got in any_get_reply()) {
+    fn get_response_round_trips(got in any_get_reply()) {
         let response = Response::Got(got);
         let encoded = response_bytes(&response);
         prop_assert_eq!(Response::decode(response.kind(), &encoded[16..]).unwrap(), response);
     }
 
     #[test]
-    fn random_bodies_never_panic(
+    fn decoding_random_bodies_never_panics(
         kind in any_kind(),
         body in prop::collection::vec(any::<u8>(), 0..400),
     ) {
@@ -128,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn truncated_and_damaged_bodies_never_panic(
+    fn decoding_truncated_or_corrupt_bodies_never_panics(
         which in any::<prop::sample::Index>(),
         cut in any::<prop::sample::Index>(),
         flip in any::<(prop::sample::Index, u8)>(),

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_before_the_process_began_counts() {
+    fn last_seen_time_can_precede_process_start() {
         let hour = Duration::from_hours(1);
         let early = Instant::from_nanos(5);
         let old = LastSeen::ago(early, hour);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_forgotten_stays_so_until_it_joins_again_or_long_after() {
+    fn forgotten_node_stays_forgotten_until_rejoin_or_expiry() {
         let mut addresses = AddressBook::default();
         assert!(addresses.record_removal(forgotten_node(3)));
         assert!(!addresses.record_removal(forgotten_node(3)));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_be_reached_is_told_until_it_reaches_us() {
+    fn address_is_announced_until_peer_makes_contact() {
         let mut addresses = AddressBook::default();
         addresses.mark_peers_to_notify([NODE, NodeId::new(5)]);
         addresses.mark_peer_notified(NODE);
@@ -241,7 +241,7 @@ mod tests {
     proptest! {
         /// All nodes choose the same addresses, in whatever order the updates arrive.
         #[test]
-        fn places_are_the_same_everywhere(
+        fn address_updates_converge_in_any_order(
             mut announcements in prop::collection::vec((0_u64..4, 0_u64..4, 1_u64..5), 1..20),
             turn in any::<prop::sample::Index>(),
         ) {

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_contradiction_proves_an_earlier_cluster() {
+    fn earlier_cluster_is_detected_only_from_contradicting_config() {
         let own = voter(1).uuid;
         let (one, two, all) = (
             bootstrapped(1, &[1]),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_ignores_the_configuration_of_a_second_cluster_with_a_higher_epoch() {
+    fn member_ignores_second_cluster_config_with_higher_epoch() {
         let mut fixture = Fixture::new(3);
         fixture.register_directories();
         let before = fixture.config();

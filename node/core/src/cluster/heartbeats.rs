@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_sends_but_does_not_answer_is_out_of_reach_until_it_answers() {
+    fn peer_is_unreachable_until_it_responds_even_if_it_sends() {
         let mut test = Harness::new();
         let first = test.run_timeout(0).unwrap();
         test.receive(&response(first));
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_for_redis_clients_counts_until_it_is_withdrawn_or_its_node_is_lost() {
+    fn redis_address_is_dropped_when_withdrawn_or_unreachable() {
         let mut test = Harness::new();
         let mut peer = Heartbeats::new(0, Instant::START);
         let id = test.run_timeout(0).unwrap();
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_changed_address_brings_the_next_heartbeat_forward() {
+    fn only_address_change_triggers_immediate_heartbeat() {
         let mut test = Harness::new();
         test.run_timeout(0);
         test.heartbeats
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_this_process_is_no_network_partition() {
+    fn process_pause_does_not_mark_peers_unreachable() {
         let mut test = Harness::new();
         let before = test.run_timeout(0).unwrap();
         let after = test.run_timeout(60_000).unwrap();
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn each_clock_of_a_large_cluster_is_read_again_and_again() {
+    fn large_cluster_samples_every_peer_clock_repeatedly() {
         let peers: Vec<NodeId> = (2..40).map(node).collect();
         let mut test = Harness::new();
         let process_id = (NodeUuid::ANY, 1);
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_another_process_is_not_fresh() {
+    fn heartbeat_response_for_another_process_is_stale() {
         let id = Harness::new().run_timeout(0).unwrap();
         let other = Heartbeats::new(9 << 40, Instant::START);
         assert!(!other.is_fresh(id, Instant::START));

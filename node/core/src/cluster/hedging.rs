@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_twentieth_of_all_reads_may_be_hedged_and_a_few_at_once() {
+    fn hedge_budget_allows_five_percent_of_reads_and_small_bursts() {
         let mut hedging = HedgeBudget::default();
         for _ in 0..10_000 {
             hedging.record_read();

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_that_confirm_different_times_do_not_agree() {
+    fn sites_with_different_times_do_not_agree() {
         let now = at(0, START_MS);
         let mut clock = HybridClock::new();
         clock.set_ring_members((2..=6).map(peer).collect());
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_hours_off_is_outvoted() {
+    fn clock_skewed_by_hours_is_outvoted() {
         let mut clock = clock();
         for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
             let timestamp = clock.next_timestamp(at(100, wall)).unwrap();
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_clocks_the_earlier_is_the_guess() {
+    fn time_estimate_uses_earlier_of_two_clocks() {
         let mut clock = HybridClock::new();
         let now = at(0, START_MS + HOUR_MS);
         clock.record_peer_clock(peer(2), START_MS, now);
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delayed_message_does_not_make_the_time_late() {
+    fn message_delay_does_not_lower_time_estimate() {
         let mut clock = clock();
         for mono_ms in [1_000, 2_000] {
             let now = at(mono_ms, START_MS + mono_ms - 5_000);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_monotonic_clock_does_not_carry_rare_readings_along() {
+    fn monotonic_clock_drift_does_not_skew_rare_samples() {
         let mut clock = clock();
         for minute in 1..=60 {
             let wall_ms = START_MS + minute * 60_000;
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_of_clocks_no_stamp_is_taken() {
+    fn timestamps_require_majority_of_clocks() {
         let mut clock = clock();
         clock.confirmed_offset = None;
         clock.set_ring_members((2..=6).map(peer).collect());
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_and_a_right_one_confirm_nothing() {
+    fn two_disagreeing_clocks_confirm_no_time() {
         for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
             let mut clock = HybridClock::new();
             let now = at(0, wrong);
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmed_time_runs_on_when_one_of_two_clocks_jumps() {
+    fn confirmed_time_advances_when_one_of_two_clocks_jumps() {
         let mut clock = HybridClock::new();
         clock.set_ring_members(vec![peer(2)]);
         clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
@@ -590,7 +590,7 @@ mod tests {
         /// A time that a majority confirms is correct, whatever the other clocks show and whichever
         /// have reported.
         #[test]
-        fn a_confirmed_time_is_the_right_one(
+        fn confirmed_time_is_correct_despite_minority_of_wrong_clocks(
             errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),
             more in 1_usize..3,
             order in proptest::collection::vec(0_u32..100, 9),
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_rise_though_clocks_go_back() {
+    fn timestamps_increase_when_clocks_go_back() {
         let mut clock = clock();
         let mut before = clock.next_timestamp(at(500, START_MS + 500)).unwrap();
         for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_goes_on_above_the_stamps_of_the_one_before() {
+    fn timestamps_increase_across_restart() {
         let mut first = clock();
         let timestamp = first.next_timestamp(at(900, START_MS + 900)).unwrap();
         let write = first
@@ -673,7 +673,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_come_back_when_most_clocks_were_ahead_and_are_right_again() {
+    fn timestamps_rewind_after_fast_clocks_are_corrected() {
         let mut clock = clock();
         let before = clock.next_timestamp(at(900, START_MS + 900)).unwrap();
         jump_clocks_ahead(&mut clock);
@@ -695,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_from_a_time_of_wrong_clocks_does_not_bind_the_next_process() {
+    fn timestamp_bound_from_fast_clocks_is_rewound_after_restart() {
         let Write::Put { value, .. } = jump_clocks_ahead(&mut clock()) else {
             unreachable!("a bound is put")
         };
@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn many_starts_do_not_carry_stamps_away_from_the_time() {
+    fn repeated_restarts_do_not_push_timestamps_ahead() {
         let mut stored = None;
         for start in 0..100 {
             let now = at(0, START_MS + start * 1_000);
@@ -729,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn no_stamp_is_taken_beyond_what_is_durable() {
+    fn timestamps_stay_below_durable_bound() {
         let mut clock = clock();
         let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_to_the_stored_bound_is_noticed() {
+    fn timestamp_bound_corruption_is_detected() {
         let good = encode_timestamp_bound(START_MS);
         assert_eq!(decode_timestamp_bound(&good), Some(START_MS));
         for bit in 0..good.len() * 8 {

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_replies_to_one_batch_leave_a_margin_in_the_timeout() {
+    fn batched_replies_keep_margin_in_peer_timeout() {
         let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
         let took = Duration::from_millis(40);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_usually_takes_is_exceeded_by_one_in_fifty() {
+    fn tail_latency_converges_to_98th_percentile() {
         let limits = Limits::default();
         let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_nobody_asks_is_tried_and_recovers_its_place() {
+    fn probes_restore_latency_estimate_of_unused_peer() {
         let mut peers = PeerLatencies::default();
         let slow = NodeId::new(1);
         let quick = NodeId::new(2);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_slows_down_gets_a_longer_limit_and_recovers() {
+    fn peer_timeout_follows_latency_up_and_down() {
         let limits = Limits::default();
         let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_members_survive_their_bytes_and_damage_gives_none() {
+    fn member_records_round_trip_and_reject_corruption() {
         let records = [MemberRecord::from(&pending("h:1", 3).member)];
         let bytes = records_to_bytes(&records);
         assert_eq!(records_from_bytes(&bytes).unwrap(), records);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_two_records_replaces_the_other_whichever_comes_first() {
+    fn pending_member_versions_are_totally_ordered() {
         let left = PendingMember {
             has_left: true,
             ..pending("h:1", 1)

@@ -41,7 +41,7 @@ fn decode_body(body: &[u8]) -> Result<Message, DecodeError> {
 }
 
 #[test]
-fn every_message_has_its_golden_bytes() {
+fn messages_match_golden_bytes() {
     let mut found = String::new();
     for message in samples() {
         let frame = encode(&message).unwrap();
@@ -55,7 +55,7 @@ fn every_message_has_its_golden_bytes() {
 }
 
 #[test]
-fn a_record_is_bytes_on_the_wire_and_not_an_array_of_numbers() {
+fn record_is_encoded_as_msgpack_binary() {
     let message = Message::Replicate {
         id: RpcId(u64::MAX),
         epoch: RingEpoch::FIRST,
@@ -67,7 +67,7 @@ fn a_record_is_bytes_on_the_wire_and_not_an_array_of_numbers() {
 }
 
 #[test]
-fn a_cut_or_padded_frame_is_refused() {
+fn truncated_or_padded_frame_is_rejected() {
     for message in samples() {
         let whole = encode(&message).unwrap();
         for end in 0..whole.len() {
@@ -88,7 +88,7 @@ fn a_cut_or_padded_frame_is_refused() {
 }
 
 #[test]
-fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
+fn decode_skips_unknown_fields_and_rejects_unknown_variants() {
     let id = RpcId(1);
     let verdict = WriteAck::Durable;
     let later = b"\x81\xaaReplicated\x83\xa2id\x01\xa7verdict\xa7Durable\xa5later\x92\x01\x02";
@@ -101,7 +101,7 @@ fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
 }
 
 #[test]
-fn a_frame_of_another_kind_is_refused() {
+fn unknown_frame_kind_is_rejected() {
     let body = encode(&samples()[0]).unwrap().slice(HEADER_BYTES..);
     let frame = Frame {
         kind: 999,
@@ -116,7 +116,7 @@ fn a_frame_of_another_kind_is_refused() {
 }
 
 #[test]
-fn hostile_lengths_are_refused() {
+fn huge_lengths_and_deep_nesting_are_rejected() {
     let hostile: [&[u8]; 4] = [
         b"\xc6\xff\xff\xff\xff", // bin of 4 GiB
         b"\xdd\xff\xff\xff\xff", // array of 4 G items
@@ -137,7 +137,7 @@ fn hostile_lengths_are_refused() {
 }
 
 #[test]
-fn prefixes_that_do_not_exist_are_refused() {
+fn invalid_merkle_prefix_is_rejected() {
     for (depth, bits) in [(29, 0), (8, 256), (255, 1)] {
         let prefix = Prefix { depth, bits };
         let body = TreeMessage::CompareHashes {
@@ -226,12 +226,12 @@ fn messages() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn any_message_survives_its_bytes(message in messages()) {
+    fn messages_round_trip(message in messages()) {
         prop_assert_eq!(decode(&encode(&message).unwrap()).unwrap(), message);
     }
 
     #[test]
-    fn random_bytes_never_panic(
+    fn decoding_random_bytes_does_not_panic(
                 body in prop::collection::vec(any::<u8>(), 0..200),
     ) {
         let body = Bytes::from(body);
@@ -240,7 +240,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_byte_never_panics(
+    fn decoding_corrupt_message_does_not_panic(
         which in any::<usize>(),
         at in any::<usize>(),
         to in any::<u8>(),

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_costs_few_comparisons_in_a_long_queue() {
+    fn push_and_remove_take_logarithmic_comparisons() {
         const ITEMS: u32 = 4_096;
         let steps = Cell::new(0);
         let key = |number| CountedKey(number, &steps);
@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_behaves_like_a_plain_queue(actions in prop::collection::vec((0..5_u8, 0..8_u8), 0..40)) {
+        fn indexed_queue_matches_vec_deque(actions in prop::collection::vec((0..5_u8, 0..8_u8), 0..40)) {
             let mut queue = IndexedQueue::new();
             let mut plain = VecDeque::new();
             for (number, (action, key)) in actions.into_iter().enumerate() {

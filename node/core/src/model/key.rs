@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_keys_sort_by_token_and_read_back() {
+    fn store_keys_sort_by_token_and_round_trip() {
         let low = RecordKey::new(1, BucketId(u64::MAX), "z".into());
         let high = RecordKey::first(2);
         assert!(low < high && low.store_key() < high.store_key());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_too_long_for_the_store_is_malformed() {
+    fn oversized_record_key_fails_to_decode() {
         let longest_item = name::encode_item(&[0; name::KEY_BYTES_MAX], &[0; name::SORT_BYTES_MAX]);
         for (key, is_valid) in [(longest_item, true), (vec![0; 1 << 16].into(), false)] {
             let key = RecordKey::new(1, BucketId(1), key);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_has_this_store_key() {
+    fn hint_store_key_matches_golden_bytes() {
         let key = RecordKey::new(2, BucketId(3), "milk".into());
         let golden = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03milk";
         assert_eq!(key.hint_store_key(NodeId::new(1))[..], *golden);

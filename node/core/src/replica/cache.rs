@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absence_ends_with_any_write_of_its_key_and_holds_for_no_other() {
+    fn cached_absence_is_per_key_and_cleared_by_write() {
         let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_kept_is_found_until_it_is_forgotten() {
+    fn cache_returns_latest_record_until_removed() {
         let mut cache = RecordCache::new(1 << 20);
         cache.insert(&location(1), &stored(b"old"));
         cache.insert(&location(1), &stored(b"new"));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_decoded_from_the_same_bytes_is_found_by_them() {
+    fn peek_if_same_bytes_requires_equal_key_and_bytes() {
         let mut cache = RecordCache::new(1 << 20);
         cache.insert(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_with_one_token_the_later_is_kept() {
+    fn token_collision_evicts_earlier_record() {
         let mut cache = RecordCache::new(1 << 20);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn one_too_large_to_keep_takes_its_predecessor_with_it() {
+    fn oversized_record_invalidates_cached_version() {
         let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
         cache.insert(&location(1), &stored(b"small"));
         assert!(cache.find(&location(1)).is_some());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_within_its_bytes_and_keeps_what_is_used() {
+    fn cache_respects_size_limit_and_keeps_hot_record() {
         let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * 20);
         for key in 0..200 {
             cache.insert(&location(key), &stored(b"value"));

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_found_twice_is_one_until_something_is_written_over_it() {
+    fn corruption_id_is_stable_until_record_is_overwritten() {
         let mut corruptions = CorruptionTracker::new(8);
         corruptions.on_corruption_found(&unreadable(1));
         let first = corruptions.id(&location(1));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_after_recovery_is_another_one() {
+    fn corruption_after_recovery_gets_new_id() {
         let mut corruptions = CorruptionTracker::new(8);
         corruptions.on_corruption_found(&unreadable(1));
         let first = corruptions.id(&location(1));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_the_first_is_forgotten() {
+    fn full_corruption_tracker_evicts_oldest() {
         let mut corruptions = CorruptionTracker::new(2);
         for key in 1..=3 {
             corruptions.on_corruption_found(&unreadable(key));

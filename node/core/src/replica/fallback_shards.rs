@@ -131,7 +131,7 @@ mod tests {
     };
 
     #[test]
-    fn a_shard_goes_on_only_from_its_last_dot_and_before_any_fold() {
+    fn fallback_reuses_shard_only_with_last_dot_and_same_gc_epoch() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
         let actor = Actor {
             uuid: NodeUuid::new(7),

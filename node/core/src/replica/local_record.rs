@@ -148,7 +148,7 @@ mod tests {
     use crate::{message::BucketId, model::versions::tests::sample};
 
     #[test]
-    fn a_value_is_in_memory_once() {
+    fn stored_value_shares_memory_with_encoded_record() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
         let version_set = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("value"));
         let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_and_the_length_are_compared() {
+    fn has_bytes_compares_length_and_content() {
         let stored = StoredRecord::new(Record::of(VersionSet::new()), vec![0; 40].into());
         for length in 0..60 {
             assert_eq!(stored.has_bytes(&vec![0; length]), length == 40);

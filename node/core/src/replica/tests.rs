@@ -68,7 +68,7 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
 
 #[test]
 #[should_panic(expected = "writes complete in order")]
-fn a_write_that_overtakes_another_stops_the_node() {
+fn out_of_order_write_completion_panics() {
     let (_, states) = node_with_all_modes();
     let mut shared = fixture::shared(1);
     for name in ["a", "b"] {
@@ -93,7 +93,7 @@ fn a_write_that_overtakes_another_stops_the_node() {
 }
 
 #[test]
-fn records_of_the_wrong_mode_reach_no_assertion() {
+fn records_of_wrong_bucket_mode_do_not_panic() {
     let (mut fixture, mut states) = node_with_all_modes();
     states.push(VersionSet::new());
     let pairs = states

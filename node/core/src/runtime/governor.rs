@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_get_the_transfer_share_under_any_load_also_if_they_wait_in_queues() {
+    fn transfers_get_minimum_share_despite_load_and_queueing() {
         for (percent, step_ms) in [(25, 6), (25, 16), (25, 23), (60, 6), (5, 6), (100, 6)] {
             let got = transfer_time_percent(percent, step_ms);
             let least = u128::from(percent);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_do_not_pause_at_rest() {
+    fn transfers_do_not_pause_on_idle_node() {
         let step = TransferStep {
             records: 100_000,
             bytes: 1 << 30,
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_requests_shrink_the_share_and_quiet_gives_it_back() {
+    fn background_share_shrinks_on_slow_requests_and_recovers_when_idle() {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
         assert_eq!(
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_each_job_takes_is_told() {
+    fn governor_reports_time_spent_per_job() {
         let mut governor = Governor::default();
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(3));
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(4));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_shrinks_the_share_but_never_to_nothing() {
+    fn background_share_shrinks_to_minimum_under_high_concurrency() {
         let mut governor = Governor::default();
         for window in 0..50 {
             governor.tick(after(window * 200), 90, 100);
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_harms_gets_little_for_ever_and_one_that_does_not_gets_much() {
+    fn governor_throttles_only_jobs_that_slow_requests() {
         for seed in 0..4 {
             for base in [3_000, 20_000, 80_000] {
                 let (slower, share) = simulate_background_job(base, 0.1, seed);
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_are_slow_by_themselves_are_not_blamed_on_a_job_for_long() {
+    fn background_share_recovers_when_requests_are_inherently_slow() {
         let mut governor = Governor::default();
         let mut at = 0;
         let mut windows = |governor: &mut Governor, count: u32, ms: u64| {
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_are_no_load_but_what_comes_on_top_of_them_is() {
+    fn governor_does_not_count_network_round_trips_as_load() {
         let mut governor = Governor::default();
         governor.set_max_round_trip(Duration::from_millis(40));
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_lends_counts_if_it_is_less() {
+    fn transfer_pause_uses_peer_share_if_lower() {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
         let mut pause = |ms, peer_share| {

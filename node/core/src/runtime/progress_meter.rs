@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn work_before_a_restart_counts_as_done_but_not_for_the_rate() {
+    fn resumed_work_counts_for_progress_but_not_rate() {
         let mut meter = ProgressMeter::new(at(0), 5_000, 500_000);
         assert_eq!(meter.progress(at(0)).seconds_left, None);
         meter.advance(at(10), 1_000, 600_000);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_follows_a_change_of_pace_and_falls_during_a_stall() {
+    fn rate_tracks_throughput_and_drops_during_stall() {
         let mut meter = ProgressMeter::new(at(0), 0, 0);
         for second in 1..=100 {
             meter.advance(at(second), if second < 70 { 1_000 } else { 10 }, second);

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_doubles_between_its_floor_and_its_ceiling() {
+    fn backoff_doubles_between_min_and_max() {
         let mut free = ResendTimer::new(ms(3));
         assert_eq!(pauses(&mut free), [3, 6, 12, 24, 48]);
         let mut bounded = ResendTimer::new(ms(3))
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_restores_the_first_pause_and_keeps_the_due_time() {
+    fn backoff_reset_restores_first_pause_and_keeps_due_time() {
         let mut resend = ResendTimer::new(ms(3));
         let first = pauses(&mut resend);
         let due = resend.due();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_without_a_ceiling_does_not_overflow() {
+    fn unbounded_backoff_does_not_overflow() {
         let mut resend = ResendTimer::new(ms(1));
         for _ in 0..200 {
             resend.back_off(Instant::START + ms(1));

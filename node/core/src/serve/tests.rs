@@ -150,7 +150,7 @@ fn fetch_reply(id: RpcId, state: ReplicaState) -> Message {
 }
 
 #[test]
-fn a_put_is_answered_when_w_nodes_have_it_on_disk() {
+fn put_succeeds_after_w_durable_acks() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.hold_disk();
@@ -165,7 +165,7 @@ fn a_put_is_answered_when_w_nodes_have_it_on_disk() {
 }
 
 #[test]
-fn a_copy_that_was_refused_does_not_count() {
+fn replica_rejection_does_not_count_towards_w() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
@@ -179,7 +179,7 @@ fn a_copy_that_was_refused_does_not_count() {
 }
 
 #[test]
-fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
+fn write_quorum_error_gives_reason_per_replica() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put(&fixture.key(true), |write| write.timeout_ms = 1_000);
     let (from, id) = fixture.take_replicates()[0];
@@ -198,7 +198,7 @@ fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
 }
 
 #[test]
-fn a_fallback_keeps_a_hint_for_a_silent_replica() {
+fn fallback_stores_hint_for_unresponsive_replica() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
@@ -213,7 +213,7 @@ fn a_fallback_keeps_a_hint_for_a_silent_replica() {
 }
 
 #[test]
-fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
+fn fallback_is_reused_after_slow_replica_acks() {
     let mut fixture = Fixture::new(4);
     let put = fixture.put(&fixture.key(true), |write| {
         write.w = Some(3);
@@ -233,7 +233,7 @@ fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
 }
 
 #[test]
-fn a_fallback_that_has_left_the_ring_gets_no_second_hint() {
+fn departed_fallback_gets_no_second_hint() {
     let mut fixture = Fixture::new(4);
     fixture.put(&fixture.key(true), |write| {
         write.w = Some(3);
@@ -250,7 +250,7 @@ fn a_fallback_that_has_left_the_ring_gets_no_second_hint() {
 }
 
 #[test]
-fn a_fallback_is_asked_again_under_a_new_configuration() {
+fn hint_is_resent_after_config_change() {
     let mut fixture = Fixture::new(4);
     let put = fixture.put(&fixture.key(true), |write| write.w = Some(2));
     fixture.advance_ms(1_500);
@@ -263,7 +263,7 @@ fn a_fallback_is_asked_again_under_a_new_configuration() {
 }
 
 #[test]
-fn a_strict_write_knows_no_fallbacks() {
+fn strict_write_uses_no_fallbacks() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| {
@@ -282,7 +282,7 @@ fn a_strict_write_knows_no_fallbacks() {
 }
 
 #[test]
-fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
+fn forwarded_write_tries_next_replica_after_timeout() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     let put = fixture.put(&key, |_| {});
@@ -302,7 +302,7 @@ fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
 }
 
 #[test]
-fn a_write_on_a_damaged_record_goes_to_another_replica() {
+fn write_to_corrupt_record_is_forwarded() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.store_raw(&key, Bytes::from_static(b"rotten"));
@@ -319,7 +319,7 @@ fn a_write_on_a_damaged_record_goes_to_another_replica() {
 }
 
 #[test]
-fn a_read_reports_only_an_unusual_number_of_replicas() {
+fn get_reports_replica_count_only_above_default() {
     for (n, reported) in [(3, None), (5, Some(5))] {
         let mut fixture = Fixture::new(3);
         let options = BucketOptions {
@@ -343,7 +343,7 @@ fn a_read_reports_only_an_unusual_number_of_replicas() {
 }
 
 #[test]
-fn a_read_asks_as_many_replicas_as_it_needs() {
+fn get_contacts_only_r_replicas() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let alone = fixture.get(&key, 1);
@@ -359,7 +359,7 @@ fn a_read_asks_as_many_replicas_as_it_needs() {
 }
 
 #[test]
-fn a_majority_read_repairs_before_it_answers() {
+fn majority_read_repairs_before_responding() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
@@ -379,7 +379,7 @@ fn a_majority_read_repairs_before_it_answers() {
 }
 
 #[test]
-fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result() {
+fn restarted_read_ignores_outdated_local_repair() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
@@ -401,7 +401,7 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
 }
 
 #[test]
-fn an_unreadable_record_is_no_absent_key() {
+fn unreadable_record_does_not_count_as_absent() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 2);
@@ -415,7 +415,7 @@ fn an_unreadable_record_is_no_absent_key() {
 }
 
 #[test]
-fn a_write_replaces_what_its_context_covers_and_nothing_else() {
+fn put_supersedes_only_versions_in_context() {
     let mut fixture = Fixture::new(1);
     let first = fixture.put("cart", |write| write.w = Some(1));
     let seen = fixture.expect_written(first).context.clone();
@@ -433,7 +433,7 @@ fn a_write_replaces_what_its_context_covers_and_nothing_else() {
 }
 
 #[test]
-fn a_precondition_is_checked_before_the_write() {
+fn if_absent_put_conflicts_with_existing_key() {
     let mut fixture = Fixture::new(1);
     let absent = |write: &mut WriteRequest| {
         write.w = Some(1);
@@ -446,7 +446,7 @@ fn a_precondition_is_checked_before_the_write() {
 }
 
 #[test]
-fn a_retry_is_applied_once() {
+fn retried_put_is_applied_once() {
     let mut fixture = Fixture::new(1);
     let op_id = Bytes::copy_from_slice(&[7; 16]);
     let again = |write: &mut WriteRequest| {
@@ -465,7 +465,7 @@ fn a_retry_is_applied_once() {
 }
 
 #[test]
-fn a_retry_asks_the_other_replicas_before_it_writes() {
+fn retried_put_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.retry = true);
     assert!(!take_fetches(&mut fixture).is_empty());
@@ -473,7 +473,7 @@ fn a_retry_asks_the_other_replicas_before_it_writes() {
 }
 
 #[test]
-fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
+fn uuid_v7_op_id_does_not_set_write_time() {
     let mut fixture = Fixture::new(1);
     let now_ms = fixture.now.wall_ms;
     fixture.advance_ms(60_000);
@@ -491,7 +491,7 @@ fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
 }
 
 #[test]
-fn what_cannot_be_right_is_refused_at_once() {
+fn invalid_requests_are_rejected_before_replication() {
     let mut fixture = Fixture::new(3);
     let long = "k".repeat(super::KEY_BYTES_MAX + 1);
     for request in [
@@ -513,7 +513,7 @@ fn what_cannot_be_right_is_refused_at_once() {
 }
 
 #[test]
-fn background_reads_get_all_the_time_until_other_clients_come() {
+fn background_reads_get_full_share_until_foreground_load() {
     let mut fixture = Fixture::new(3);
     let mut share = |background| {
         fixture.advance_ms(300);

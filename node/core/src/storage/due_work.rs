@@ -96,7 +96,7 @@ mod tests {
     use crate::storage::BucketId;
 
     #[test]
-    fn a_row_has_these_bytes() {
+    fn due_work_row_matches_golden_bytes() {
         let key = RecordKey::new(4, BucketId(5), "k".into());
         let work = DueWork {
             kind: DueKind::Tombstone,

@@ -184,7 +184,7 @@ mod tests {
     const GAP: Gap = Gap::new(2, 4);
 
     #[test]
-    fn a_gap_has_these_bytes() {
+    fn gap_marker_matches_golden_bytes() {
         let golden = b"gap/\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
         assert_eq!(&GAP.put_marker().key()[..], golden);
         assert_eq!(Gap::parse(golden), Some(GAP));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_of_one_bucket_leaves_the_others_alone() {
+    fn gap_in_one_bucket_does_not_affect_others() {
         let gap = Gap {
             bucket: Some(BucketId(7)),
             ..GAP
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn each_loss_of_the_same_range_gets_new_gaps_that_cover_it() {
+    fn repeated_loss_of_range_opens_distinct_covering_gaps() {
         for lost in [GAP, Gap::new(1, u64::MAX), Gap::new(0, u64::MAX)] {
             let mut earlier = BTreeSet::new();
             for _ in 0..5 {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_belong_to_a_gap() {
+    fn gap_token_range_is_inclusive() {
         let is_absent = |token| {
             GAP.check_absent(&RecordKey::first(token).store_key())
                 .is_ok()

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gc_epoch_counts_once_it_is_durable() {
+    fn gc_epoch_takes_effect_only_when_durable() {
         let mut gc_epochs = GcEpochs::default();
         let record = gc_epochs.prepare_raise(7, GcEpoch::new(5));
         assert_eq!(gc_epochs.of_slot(7).get(), 0);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn records_written_one_after_the_other_never_go_back() {
+    fn stored_gc_epochs_include_all_pending_raises() {
         let mut gc_epochs = GcEpochs::default();
         gc_epochs.prepare_raise(7, GcEpoch::new(5));
         let record = gc_epochs.prepare_raise(8, GcEpoch::new(3));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn all_slots_can_be_raised_at_once() {
+    fn raise_all_advances_every_slot_once() {
         let mut gc_epochs = GcEpochs::default();
         let high = GcEpoch::ZERO.next(RingEpoch::new(9));
         gc_epochs.prepare_raise(7, high);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_begins_above_all_earlier_ones() {
+    fn gc_epoch_increases_with_ring_epoch() {
         let first = GcEpoch::ZERO.next(RingEpoch::new(1));
         assert!(first < first.next(RingEpoch::new(1)));
         let busy = GcEpoch::new(first.get() + 1_000_000);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn who_left_the_ring_takes_part_in_nothing_agreed_on_since() {
+    fn node_outside_ring_does_not_adopt_later_gc_epochs() {
         let mut gc_epochs = GcEpochs::default();
         let before = GcEpoch::new(7).next(RingEpoch::new(2));
         let since = GcEpoch::new(7).next(RingEpoch::new(3));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn any_damage_is_noticed() {
+    fn corrupt_gc_epochs_fail_to_decode() {
         let mut gc_epochs = GcEpochs::default();
         gc_epochs.mark_left_ring(RingEpoch::new(3));
         let good = gc_epochs.prepare_raise(255, GcEpoch::new(u64::MAX));

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_lease_is_damage_despite_its_checksum() {
+    fn identity_with_invalid_lease_is_corrupt() {
         for lease_end in [0, u64::MAX] {
             let bytes = encode(&Identity {
                 lease_end,
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn every_start_moves_the_lease_past_the_last_one() {
+    fn restart_advances_epoch_lease() {
         let (first, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let (second, _) = for_startup(Some(&stored(&write)), 1, ME, false, OTHER).unwrap();
         assert_eq!(second.uuid, UUID);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn amnesia_takes_a_new_uuid_and_rebuilds() {
+    fn data_loss_causes_new_uuid_and_rebuild() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let (identity, write) = for_startup(Some(&stored(&write)), 1, ME, true, OTHER).unwrap();
         assert_eq!(identity.uuid, OTHER);
@@ -322,14 +322,14 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_another_members_directory_takes_a_new_uuid_and_rebuilds() {
+    fn copied_directory_causes_new_uuid_and_rebuild() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!((copy.uuid, copy.rebuilding), (OTHER, true));
     }
 
     #[test]
-    fn starts_are_counted_on_under_a_new_uuid() {
+    fn start_count_survives_uuid_change() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
         let renamed = stored(&[copy.with_new_uuid(UUID).to_write()]);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_has_these_bytes() {
+    fn identity_matches_golden_bytes() {
         let (identity, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let later = Identity {
             incarnations: identity.incarnations.with_next(0x0102),
@@ -367,7 +367,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_directory_of_another_cluster_is_refused() {
+    fn directory_of_other_cluster_is_rejected() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         assert!(matches!(
             for_startup(Some(&stored(&write)), 2, ME, false, OTHER),
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn any_damage_is_noticed() {
+    fn corrupt_identity_fails_startup() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
         let good = stored(&write);
         for at in 0..good.len() {

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_their_order_and_their_last_digit() {
+    fn number_terms_preserve_order_and_precision() {
         let ascending = "-1e400 -9223372036854775808 -9223372036854775807 -1.23 -1.2 -1 0 1e-400 0.1 \
                          0.10000000000000000001 5 9007199254740992 9007199254740993.0 \
                          89490200001234567891 89490200001234567892 1E+20";
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_has_all_its_terms_or_counts_as_skipped() {
+    fn unindexable_values_get_skipped_term() {
         let index = IndexInfo {
             pointer: "/a/b".into(),
             ..IndexInfo::default()
@@ -307,7 +307,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_compare_by_their_size_however_they_are_written(
+        fn number_terms_order_by_value_in_any_notation(
             pair in prop::array::uniform2((-120..120_i64, 0..4_u32)),
         ) {
             let sizes = pair.map(|(digits, exponent)| digits * 10_i64.pow(exponent));
@@ -317,7 +317,7 @@ mod tests {
         }
 
         #[test]
-        fn entries_are_ordered_by_term_and_name_their_record(
+        fn index_entries_sort_by_term_then_record_key(
             terms in prop::array::uniform2(vec(select(vec![0, 1, 255_u8]), 0..4)),
             tokens in prop::array::uniform2(select(vec![0, u64::MAX])),
         ) {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_too_long_a_term_names_no_record() {
+    fn index_entry_with_oversized_term_fails_to_parse() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
         let longest = entry_key(7, &[0; 1_000], &key);
         assert_eq!(record_of(&longest), Some(key));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn other_fields_do_not_hide_a_term() {
+    fn term_extraction_ignores_invalid_unrelated_fields() {
         let index = IndexInfo {
             pointer: "/a~1b/1".to_owned(),
             ..IndexInfo::default()

@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_pass_finds_what_a_full_parse_finds(
+        fn extract_fields_matches_full_json_parse(
             document in document(),
             pointers in vec("(/(a|0|1|~1~0|)){0,3}", 1..8),
         ) {

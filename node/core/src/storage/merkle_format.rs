@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn items_have_these_bytes() {
+    fn merkle_rows_match_golden_bytes() {
         let by_placement = [(Placement::new(2), 5), (Placement::new(3), 0x0102)];
         let (key, value) = stored(put_leaf(0x1_0203, Some(by_placement.into_iter())));
         assert_eq!(key[..], [0, 1, 2, 3]);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_has_these_bytes() {
+    fn section_row_matches_golden_bytes() {
         let [start, end] =
             ["a", "b"].map(|name| RecordKey::new(1, crate::storage::BucketId(2), name.into()));
         let (key, value) = stored(put_section(&end, Some((&start, 3))));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_unknown_and_a_newer_seal_is_none() {
+    fn corrupt_leaf_is_unknown_and_newer_seal_is_ignored() {
         assert_eq!(
             parse(&[0, 0, 0, 1], &[1; 10]),
             Some(TreeRow::Leaf(1, vec![]))

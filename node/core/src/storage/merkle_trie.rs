@@ -348,7 +348,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kept_in_step_is_as_built_anew(
+        fn incremental_updates_match_rebuilt_trie(
             writes in prop::collection::vec((record(), any::<bool>()), 0..60),
             depth in 0_u8..=20,
         ) {
@@ -373,7 +373,7 @@ mod tests {
         }
 
         #[test]
-        fn the_order_of_updates_changes_nothing_and_other_sets_have_other_roots(
+        fn root_hash_depends_on_records_but_not_their_order(
             first in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
             second in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
         ) {
@@ -387,7 +387,7 @@ mod tests {
         }
 
         #[test]
-        fn partitions_of_any_number_add_up_to_the_same(
+        fn partition_hashes_add_up_to_root_hash(
             records in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..40),
             bits in 3_u32..=16,
         ) {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_many_leaves_and_not_too_many_in_a_cluster_of_any_size() {
+    fn leaves_per_node_stay_bounded_at_any_cluster_size() {
         for nodes in 3..=1_024 {
             let owned = 3 * depth_of(&members("a", nodes, 2)).leaves() / nodes;
             assert!((1 << 16..=1 << 20).contains(&owned), "{nodes}: {owned}");
@@ -425,14 +425,14 @@ mod tests {
     }
 
     #[test]
-    fn the_node_with_the_largest_share_decides_the_depth() {
+    fn tree_depth_follows_node_with_largest_share() {
         for few in [members("b", 3, 1), members("a", 1, 100)] {
             assert_eq!(depth_of(&[members("a", 800, 1), few].concat()), Depth::MIN);
         }
     }
 
     #[test]
-    fn a_prefix_of_a_deeper_tree_has_no_leaves_and_no_children() {
+    fn prefix_deeper_than_tree_is_empty() {
         let prefix = Prefix::new(24, 7).unwrap();
         assert_eq!(
             build_trie(&[(0, 1)].into()).hash_within(DEPTH.leaf_range(prefix), &[ALL]),
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_keys_take_less_than_nine_bytes_each() {
+    fn trie_uses_under_nine_bytes_per_key() {
         let mut trie = MerkleTrie::default();
         for (thousand, tokens) in [(1, 0..1_000), (1_000, 1_000..1_000_000_u64)] {
             for n in tokens {
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_trie_takes_no_blocks_and_an_emptied_one_gives_them_back() {
+    fn trie_frees_empty_blocks() {
         let mut trie = MerkleTrie::default();
         let empty = trie.memory_bytes();
         trie.add(7, 5);

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_intact_facts_of_this_version_are_read() {
+    fn metadata_decode_rejects_corruption_and_other_versions() {
         let format = |version| MetadataFormat {
             magic: *b"TEST",
             version,

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_says_what_it_was_made_of() {
+    fn quarantine_key_round_trips() {
         let key = quarantined().store_key();
         assert_eq!(QuarantineKey::parse(&key), Some(quarantined()));
         assert!(key.starts_with(QUARANTINE_PREFIX) && &key[..] < QUARANTINE_END);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_quarantined_has_these_bytes() {
+    fn quarantined_record_matches_golden_bytes() {
         let key = quarantined().store_key();
         let golden = b"aside/\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03milk\
             \0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05";
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_record_is_none() {
+    fn malformed_quarantine_value_fails_to_decode() {
         for bytes in [&b""[..], b"\x01", b"\x02\x01x", b"\x01\x09x"] {
             assert_eq!(decode_value(&Bytes::copy_from_slice(bytes)), None);
         }

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_has_these_bytes() {
+    fn checkpoint_matches_golden_bytes() {
         let checkpoint = Checkpoint {
             plan_hash: 1,
             received_bytes: 2,

@@ -82,7 +82,7 @@ mod tests {
     };
 
     #[test]
-    fn an_attempt_names_its_key_and_changes_only_a_key_of_its_type() {
+    fn pop_attempt_returns_key_and_checks_type() {
         let mut entry = KeyState::default();
         entry.store(Value::List(["a".into()].into()));
         let mut run = |pop: BlockingPop| {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_zero_waits_for_ever() {
+    fn timeout_is_infinite_only_when_zero() {
         let wait =
             |text: &'static str| BlockingPop::parse_args(&[text.into()]).map(|(_, wait)| wait);
         assert_eq!(wait("0"), Ok(None));

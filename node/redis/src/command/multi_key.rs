@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_for_one_key_does_not_deny_what_happened_to_others() {
+    fn partial_multi_key_write_reports_unknown_outcome() {
         let error = || Reply::Error("CLUSTERDOWN nothing was applied".to_owned());
         let some = join(vec![Reply::OK, error()], ReplyJoin::Ok, true);
         assert!(some.is_unknown_outcome(), "{some:?}");

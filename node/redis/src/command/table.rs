@@ -392,7 +392,7 @@ mod tests {
     };
 
     #[test]
-    fn the_table_is_sorted_and_knows_how_many_arguments_there_are() {
+    fn command_table_is_sorted_and_checks_arity() {
         assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
         let argv = |text: &'static str| -> Argv {
             text.split(' ').map(|word| word.as_bytes().into()).collect()
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_can_be_turned_but_not_moved_to_another_key() {
+    fn lmove_rotates_one_list_but_rejects_two_keys() {
         let argv = |text: &str| -> Argv {
             let argv = text.split(' ');
             argv.map(|word| word.as_bytes().to_vec().into()).collect()

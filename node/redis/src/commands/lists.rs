@@ -282,7 +282,7 @@ mod tests {
     use super::{super::parse_integer, *};
 
     #[test]
-    fn negative_indices_count_from_the_end() {
+    fn negative_indices_count_from_end() {
         assert_eq!(position(-1, 3), Some(2));
         assert_eq!(position(-4, 3), None);
         assert_eq!(index_range(-2, -1, 5), 3..5);

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_is_replaced_or_deleted_only_if_it_is_the_expected_one() {
+    fn ifeq_sets_or_deletes_only_matching_value() {
         let entry = &mut KeyState::default();
         assert_eq!(run(set, entry, "b IFEQ a"), Reply::Nil);
         assert_eq!(run(delifeq, entry, "a"), Reply::Integer(0));

@@ -433,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_include_their_bounds_unless_told_otherwise() {
+    fn range_bounds_are_inclusive_by_default() {
         let all: RankedMembers = (0..5_u8)
             .map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at)))
             .collect();

@@ -101,7 +101,7 @@ fn job(waiter: usize, text: &str) -> Submission<usize> {
 }
 
 #[test]
-fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
+fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
     for (command, update) in [
         ("expire k 9", UpdateKind::Renew),
         ("getex k ex 9", UpdateKind::Renew),
@@ -123,7 +123,7 @@ fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
 }
 
 #[test]
-fn a_causal_put_keeps_its_position_in_the_queue_and_is_sent_alone() {
+fn causal_put_is_sent_alone_in_queue_order() {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "set k a"));
     queue.push(Submission {
@@ -200,7 +200,7 @@ fn run_batch_at(
 }
 
 #[test]
-fn a_value_that_is_too_large_fails_no_other_command() {
+fn oversized_value_fails_only_its_command() {
     let mut register = FakeStrongKey::default();
     let commands = ["append k a", "setrange k 20000 x", "append k b", "get k"];
     let (results, _) = run_batch(&mut register, &commands);
@@ -210,7 +210,7 @@ fn a_value_that_is_too_large_fails_no_other_command() {
 }
 
 #[test]
-fn the_owners_decide_when_a_value_has_expired() {
+fn read_trusts_replicas_on_expiry_over_local_clock() {
     let get = |expires_at_ms| {
         let mut register = FakeStrongKey {
             value: Some("v".into()),
@@ -223,7 +223,7 @@ fn the_owners_decide_when_a_value_has_expired() {
 }
 
 #[test]
-fn a_value_with_a_valid_expiry_is_written_without_a_read() {
+fn set_with_valid_ttl_skips_read() {
     let mut register = FakeStrongKey::default();
     for command in ["set k a EX 10", "psetex k 10 a", "setex k 1099511627775 a"] {
         let done = vec![Ok(Some(vec![Reply::OK]))];
@@ -234,7 +234,7 @@ fn a_value_with_a_valid_expiry_is_written_without_a_read() {
 }
 
 #[test]
-fn many_steps_large_values_and_patterns_are_heavy() {
+fn large_batches_values_and_patterns_are_not_cheap() {
     let is_cheap = |command, times, bytes| {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));
@@ -252,7 +252,7 @@ fn many_steps_large_values_and_patterns_are_heavy() {
 }
 
 #[test]
-fn conflicting_and_damaged_values_can_only_be_deleted() {
+fn siblings_and_corrupt_values_allow_only_delete() {
     let value = |bytes: &'static [u8]| Version {
         value: Some(Bytes::from_static(bytes)),
         ..Version::default()
@@ -304,7 +304,7 @@ fn format_reply(reply: &Reply) -> String {
 }
 
 #[test]
-fn commands_answer_as_redis_does() {
+fn command_replies_match_redis() {
     let not_a_number = "-ERR value is not an integer or out of range";
     let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value";
     for (commands, expected) in [
@@ -362,7 +362,7 @@ fn commands_answer_as_redis_does() {
 }
 
 #[test]
-fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
+fn transaction_aborts_if_watched_version_changed() {
     let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     run(&mut register, &["set k 1"]);
@@ -389,7 +389,7 @@ proptest! {
 
     /// Also with a value that is damaged or becomes too large, and on a node that does not know the time.
     #[test]
-    fn commands_that_share_a_write_do_what_they_do_one_by_one(
+    fn batched_commands_equal_sequential_execution(
         first in prop::sample::select(vec![&b"7"[..], b"9223372036854775806", b"\xc1Rh"]),
         time_ms in prop::option::of(Just(1_000)),
         commands in prop::collection::vec(prop::sample::select(vec![
@@ -409,7 +409,7 @@ proptest! {
 
     /// Two nodes push to one list and add to its length. Answers may be lost.
     #[test]
-    fn each_command_takes_effect_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
+    fn commands_from_two_nodes_apply_at_most_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
         let mut register = FakeStrongKey::default();
         let mut env = Env::new(3);
         let mut queues: Vec<KeyQueue<usize>> =
@@ -459,7 +459,7 @@ proptest! {
 }
 
 #[test]
-fn without_the_time_no_expiry_is_computed() {
+fn set_with_ttl_fails_until_clock_is_synchronized() {
     let mut queue = KeyQueue::new("b".to_owned(), "k".into(), Mode::Strong);
     let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
@@ -473,7 +473,7 @@ fn without_the_time_no_expiry_is_computed() {
 }
 
 #[test]
-fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
+fn endless_write_conflicts_end_with_tryagain() {
     for (step_ms, attempts) in [(0, CONFLICTS_MAX + 1), (2_000, 4)] {
         let mut register = FakeStrongKey::default();
         let mut env = Env::new(1);
@@ -495,7 +495,7 @@ fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
 }
 
 #[test]
-fn a_write_that_was_not_sent_is_made_anew() {
+fn unsent_write_is_recomputed_after_new_read() {
     let mut register = FakeStrongKey::default();
     let mut env = Env::new(1);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
@@ -510,7 +510,7 @@ fn a_write_that_was_not_sent_is_made_anew() {
 }
 
 #[test]
-fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
+fn reply_limit_aborts_transaction_and_splits_batch() {
     let mebibyte = Bytes::from(vec![b'x'; 1 << 20]);
     let large = KeyCommand::custom(false, 0, move |_, _| Reply::Bulk(mebibyte.clone()));
     let count = (REPLIES_BYTES_MAX >> 20) + 2;
@@ -580,7 +580,7 @@ fn until_deferred(
 }
 
 #[test]
-fn a_slow_transaction_is_undone_and_keeps_its_place() {
+fn slow_transaction_is_rolled_back_and_retried_in_order() {
     let alarm = Arc::new(ManualDeadline::default());
     let mut register = FakeStrongKey::default();
     let mut slow = job(1, "append k b");
@@ -605,7 +605,7 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
 }
 
 #[test]
-fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
+fn transaction_without_reply_memory_fails_alone() {
     let mut greedy = job(0, "append k lost");
     let mut register = FakeStrongKey::default();
     greedy.steps.extend(job(0, "get k").steps);
@@ -632,14 +632,14 @@ fn last_reply(commands: &[&str]) -> Reply {
 }
 
 #[test]
-fn an_expiry_in_the_past_ends_a_key_before_the_next_command() {
+fn past_expiry_deletes_key_before_next_command() {
     assert_eq!(last_reply(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
     assert_eq!(last_reply(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
     assert_eq!(last_reply(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
 }
 
 #[test]
-fn a_score_has_one_zero_and_does_not_overflow() {
+fn zadd_equates_signed_zeros_and_rejects_overflow() {
     assert_eq!(
         last_reply(&["zadd k 0 a -0 b", "zrank k a"]),
         Reply::Integer(0)

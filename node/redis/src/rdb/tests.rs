@@ -115,7 +115,7 @@ fn zset(members: &str, scores: &[f64]) -> Value {
 }
 
 #[test]
-fn every_type_and_encoding_of_every_server_is_read() {
+fn all_types_and_encodings_decode_for_all_server_versions() {
     let long =
         [("b", 64), ("c", 300), ("d", 16_378), ("e", 17_000)].map(|(text, n)| text.repeat(n));
     let list = format!(
@@ -169,7 +169,7 @@ fn every_type_and_encoding_of_every_server_is_read() {
 }
 
 #[test]
-fn what_does_not_move_is_named() {
+fn skipped_keys_are_reported_with_reason() {
     for snapshot in ALL {
         let mut skipped = vec![
             ("stream", SkipReason::Stream),
@@ -198,7 +198,7 @@ fn what_does_not_move_is_named() {
 }
 
 #[test]
-fn another_database_can_be_chosen() {
+fn conversion_selects_requested_database() {
     let found = convert(
         REDIS_6,
         ImportTarget {
@@ -212,7 +212,7 @@ fn another_database_can_be_chosen() {
 }
 
 #[test]
-fn a_value_moves_exactly_if_it_fits_the_bucket() {
+fn value_is_skipped_only_above_bucket_size_limit() {
     let all = convert(REDIS_7_2, PLAIN).unwrap();
     for key in [
         "compressed",
@@ -238,7 +238,7 @@ fn a_value_moves_exactly_if_it_fits_the_bucket() {
 }
 
 #[test]
-fn in_a_sorted_bucket_fields_and_members_are_items_with_their_own_expiry() {
+fn sorted_bucket_gets_one_item_per_field_with_expiry() {
     for snapshot in WITH_FIELD_EXPIRY {
         let found = convert(snapshot, SORTED).unwrap();
         for (key, sort, value, expiry) in [
@@ -263,7 +263,7 @@ fn in_a_sorted_bucket_fields_and_members_are_items_with_their_own_expiry() {
 }
 
 #[test]
-fn a_hash_moves_without_the_fields_that_have_expired() {
+fn expired_hash_fields_are_dropped() {
     for snapshot in WITH_FIELD_EXPIRY {
         let found = convert(
             snapshot,
@@ -282,7 +282,7 @@ fn a_hash_moves_without_the_fields_that_have_expired() {
 }
 
 #[test]
-fn the_data_of_a_module_is_skipped_and_named() {
+fn module_data_is_skipped_and_reported() {
     // The name is "BAAAAAAA_". An integer, a float, a double and a string follow.
     let id = ((1_u64 << 58) + (63 << 10) + 1).to_be_bytes();
     let snapshot = snapshot_of(&[b"\xf7\x81", &id, b"\x02\x02\x03four\x04eight...\x05\x01x\0"]);
@@ -294,7 +294,7 @@ fn the_data_of_a_module_is_skipped_and_named() {
 }
 
 #[test]
-fn every_truncation_and_every_changed_byte_is_noticed() {
+fn truncation_and_bit_flips_are_always_detected() {
     for snapshot in [REDIS_6, REDIS_8] {
         for at in 0..snapshot.len() {
             assert!(
@@ -309,7 +309,7 @@ fn every_truncation_and_every_changed_byte_is_noticed() {
 }
 
 #[test]
-fn damage_is_named() {
+fn corrupt_snapshot_error_names_cause() {
     let huge = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
     let not_a_number = f64::NAN.to_le_bytes();
     let last = REDIS_6.len() - 1;
@@ -352,7 +352,7 @@ fn damage_is_named() {
 }
 
 #[test]
-fn a_hash_whose_fields_have_all_expired_is_named() {
+fn hash_with_only_expired_fields_is_reported_expired() {
     let snapshot = snapshot_of(&[b"\x18\x01k", &5_u64.to_le_bytes(), b"\x01\x01\x01f\x01v"]);
     for target in [PLAIN, SORTED] {
         let found = convert(&snapshot, target).unwrap();
@@ -361,7 +361,7 @@ fn a_hash_whose_fields_have_all_expired_is_named() {
 }
 
 #[test]
-fn a_huge_string_is_not_expanded() {
+fn huge_lzf_string_is_skipped_without_decompression() {
     // One letter, and references that repeat it 264 times each.
     let stored = [&b"\0a"[..], &b"\xe0\xff\0".repeat(100_000)].concat();
     let [before, after] = [300_002_u32, 26_400_001].map(u32::to_be_bytes);
@@ -373,7 +373,7 @@ fn a_huge_string_is_not_expanded() {
 }
 
 #[test]
-fn a_snapshot_may_lack_its_checksum_or_end_with_the_mark_of_a_transfer() {
+fn missing_checksum_and_trailing_eof_mark_are_accepted() {
     assert!(!check(&snapshot_of(&[b"\0\x01k\x01v"])).unwrap());
     assert!(check(&[REDIS_7_2, "5e".repeat(20).as_bytes()].concat()).unwrap());
 }
@@ -381,7 +381,7 @@ fn a_snapshot_may_lack_its_checksum_or_end_with_the_mark_of_a_transfer() {
 proptest! {
     /// The import relies on this: after the check has passed, no key fails to be read.
     #[test]
-    fn without_a_checksum_damage_causes_no_panic_and_both_passes_agree(
+    fn check_and_conversion_agree_on_corrupt_snapshots(
         snapshot in prop::sample::select(&ALL[..]),
         changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
         is_sorted: bool,
@@ -397,7 +397,7 @@ proptest! {
 }
 
 #[test]
-fn a_snapshot_that_has_only_a_part_of_the_data_is_recognised() {
+fn aof_base_and_cluster_shard_are_detected() {
     let base = snapshot_of(&[b"\xfa\x08aof-base\xc0\x01"]);
     assert!(matches!(check(&base), Err(RdbError::AppendOnlyBase)));
     for (entry, is_cluster_shard) in [

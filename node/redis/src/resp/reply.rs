@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_string_is_encoded_in_pieces() {
+    fn long_string_is_encoded_in_chunks() {
         let long = "x".repeat(3 * CHUNK_BYTES + 1);
         for (version, prefix) in [(2, '*'), (3, '>')] {
             let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);

@@ -23,7 +23,7 @@ fn parse_all(bytes: &[u8]) -> Result<Vec<Argv>, String> {
 }
 
 #[test]
-fn commands_are_arrays_or_lines() {
+fn parser_accepts_array_and_inline_commands() {
     let bytes = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*-1\r\n*0\r\nset k \"a b\\x00\\n\"\nPING\r\n";
     let commands = parse_all(bytes).unwrap();
     let expected: [&[&[u8]]; 3] = [&[b"GET", b"k"], &[b"set", b"k", b"a b\0\n"], &[b"PING"]];
@@ -31,7 +31,7 @@ fn commands_are_arrays_or_lines() {
 }
 
 #[test]
-fn a_command_may_arrive_in_any_pieces() {
+fn parser_accepts_command_byte_by_byte() {
     let bytes = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n";
     let mut parser = parser(b"");
     for (at, byte) in bytes.iter().enumerate() {
@@ -42,7 +42,7 @@ fn a_command_may_arrive_in_any_pieces() {
 }
 
 #[test]
-fn what_is_not_the_protocol_is_refused_by_name() {
+fn protocol_errors_have_specific_messages() {
     for (bytes, error) in [
         (&b"*3000000000\r\n"[..], "invalid multibulk length"),
         (b"*x\r\n", "invalid multibulk length"),
@@ -65,7 +65,7 @@ fn what_is_not_the_protocol_is_refused_by_name() {
 }
 
 #[test]
-fn an_unauthenticated_client_cannot_divide_a_large_command_into_small_words() {
+fn unauthenticated_size_limit_covers_whole_command() {
     let mut unauthenticated = Parser::default();
     let word = [&b"$9000\r\n"[..], &[b'x'; 9_000], b"\r\n"].concat();
     unauthenticated.buffer().extend_from_slice(b"*9\r\n");
@@ -80,7 +80,7 @@ fn an_unauthenticated_client_cannot_divide_a_large_command_into_small_words() {
 }
 
 #[test]
-fn answers_have_two_forms() {
+fn replies_encode_as_resp2_and_resp3() {
     let reply = Reply::Array(vec![
         Reply::OK,
         Reply::Nil,
@@ -100,7 +100,7 @@ fn answers_have_two_forms() {
 }
 
 #[test]
-fn an_answer_of_many_gigabytes_is_encoded_in_pieces() {
+fn huge_reply_is_encoded_incrementally() {
     let value = Reply::Bulk(vec![0; 1 << 20].into());
     let mut encoder = Encoder::new(Reply::Array(vec![value; 100_000]), 2);
     let mut out = BytesMut::new();
@@ -109,7 +109,7 @@ fn an_answer_of_many_gigabytes_is_encoded_in_pieces() {
 }
 
 #[test]
-fn numbers_are_written_as_redis_writes_them() {
+fn doubles_are_formatted_like_redis() {
     for (number, text) in [
         (0.1, "0.1"),
         (3.0, "3"),
@@ -127,7 +127,7 @@ proptest! {
 
     /// `PROPTEST_CASES=10000000 cargo test -p quorate-redis --release any_bytes` takes minutes.
     #[test]
-    fn any_bytes_are_parsed_or_refused(
+    fn parsing_any_bytes_is_independent_of_chunking(
         chunks in proptest::collection::vec(
             prop_oneof![
                 Just(b"*".to_vec()), Just(b"$".to_vec()), Just(b"\r\n".to_vec()), Just(b"3".to_vec()),

@@ -96,7 +96,7 @@ fn check(cases: &str, fits: impl Fn(&str, &str) -> bool) {
 }
 
 #[test]
-fn values_become_replies() {
+fn lua_values_convert_to_replies() {
     assert_replies(
         r"
         return => _
@@ -121,7 +121,7 @@ fn values_become_replies() {
 }
 
 #[test]
-fn replies_become_values() {
+fn replies_convert_to_lua_values() {
     assert_replies(
         r"
         return redis.call('set', 'k', 1).ok => OK
@@ -143,7 +143,7 @@ fn replies_become_values() {
 }
 
 #[test]
-fn numbers_are_written_as_in_redis() {
+fn lua_numbers_are_formatted_like_redis() {
     assert_replies(
         r"
         return redis.call('echo', 19.99) => 19.99
@@ -159,7 +159,7 @@ fn numbers_are_written_as_in_redis() {
 }
 
 #[test]
-fn the_libraries_of_lua_5_1_are_there() {
+fn lua_5_1_standard_libraries_are_available() {
     assert_replies(
         r"
         return {table.getn({1, 2}), math.mod(7, 4), table.maxn({[9] = 1}), unpack({5, 6})} => [:2 :3 :9 :5 :6]
@@ -184,7 +184,7 @@ fn the_libraries_of_lua_5_1_are_there() {
 }
 
 #[test]
-fn json_survives_both_ways() {
+fn cjson_round_trips_and_rejects_invalid_input() {
     assert_replies(
         r#"
         return cjson.encode({1, 0.1, 'a/"\n\1', true, cjson.null, {}}) => [1,0.1,"a\/\"\n\u0001",true,null,{}]
@@ -213,7 +213,7 @@ fn json_survives_both_ways() {
 }
 
 #[test]
-fn errors_name_their_line_and_undo_the_writes() {
+fn script_error_reports_line_and_rolls_back() {
     let mut key = TestKey::new();
     let failing = call("redis.call('set', 'k', 'a')\n\nredis.call('incr', 'k')", "");
     let expected = format!(
@@ -249,7 +249,7 @@ fn errors_name_their_line_and_undo_the_writes() {
 }
 
 #[test]
-fn a_source_is_checked() {
+fn compile_rejects_bad_syntax_size_and_shebang() {
     let error = |source: &str| show(&compile(source).unwrap_err());
     assert!(
         error("\nreturn (")
@@ -265,7 +265,7 @@ fn a_source_is_checked() {
 }
 
 #[test]
-fn a_read_only_script_cannot_write() {
+fn read_only_script_cannot_write() {
     let read_only = |source| ScriptCall {
         read_only: true,
         ..call(source, "")
@@ -292,7 +292,7 @@ fn a_read_only_script_cannot_write() {
 }
 
 #[test]
-fn a_script_that_touches_another_key_is_refused_as_a_whole() {
+fn script_touching_second_key_is_rolled_back() {
     for touch in [
         "redis.call('get', KEYS[2])",
         "redis.pcall('del', 'k', 'other')",
@@ -330,7 +330,7 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
 }
 
 #[test]
-fn a_blocking_pop_does_not_wait() {
+fn blocking_pop_in_script_does_not_wait() {
     assert_replies(
         r"
         return {redis.call('blpop', 'k', 0), redis.call('bzpopmin', 'k', 0)} => [_ _]
@@ -342,7 +342,7 @@ fn a_blocking_pop_does_not_wait() {
 }
 
 #[test]
-fn a_script_that_needs_an_unknown_time_is_refused() {
+fn script_needing_time_fails_until_clock_is_synchronized() {
     let mut key = TestKey::new();
     key.env.time_ms = None;
     let error = key.eval("redis.call('incr', 'k') redis.pcall('expire', 'k', 1)", "");
@@ -351,7 +351,7 @@ fn a_script_that_needs_an_unknown_time_is_refused() {
 }
 
 #[test]
-fn random_numbers_depend_only_on_the_seed() {
+fn math_random_depends_only_on_seed() {
     let draw = "return {math.random(1e9), math.random(1e9)}";
     let first = eval(draw);
     eval("math.randomseed(1)");

@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_alone_fills_a_port_and_gives_half_to_another() {
+    fn full_port_gives_half_of_its_slots_to_second_user() {
         for port in [Port::Http, Port::Redis, Port::Quic] {
             let (mut all, now) = with_file_limit(1_024);
             let limit = all.limits.max_for_port(port);
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_replaces_only_its_idle_http_connections() {
+    fn user_evicts_only_own_idle_http_connections() {
         let (mut all, now) = with_file_limit(1_024);
         let open = fill_port(&mut all, Port::Http, "user", now);
         all.adjust_busy_count(open[0].0, 1, now);
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_share_the_files_and_the_address_with_the_most_gives_way() {
+    fn socket_shortage_evicts_address_with_most_connections() {
         let (mut all, now) = with_file_limit(1_024);
         let (_, other_client) = all.open(Port::Http, IPV6_CLIENT, now);
         let (id, oldest) = all.open(Port::Redis, IPV4_CLIENT, now);
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_handshakes_keep_out_no_other_address_and_their_own_only_briefly() {
+    fn handshake_flood_blocks_only_own_address_briefly() {
         let (mut all, now) = with_file_limit(1_024);
         fill_port(&mut all, Port::Quic, "user", now);
         while all.make_room_for_handshake(IPV4_CLIENT, now) {
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_do_not_extend_the_time_to_authenticate() {
+    fn requests_do_not_extend_login_timeout() {
         let (mut all, now) = with_file_limit(1_024);
         let [unauthenticated_client, user, member] =
             [(); 3].map(|()| all.open(Port::Quic, IPV4_CLIENT, now));
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_waits_for_a_busy_node_pause_the_login_timer() {
+    fn login_timer_pauses_at_most_twice() {
         let (mut all, mut now) = with_file_limit(1_024);
         let (id, signals) = all.open(Port::Http, IPV4_CLIENT, now);
         for is_closed in [false, false, true] {
@@ -638,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn only_idle_connections_stop_growing_while_memory_is_short() {
+    fn memory_shortage_limits_only_idle_connections() {
         let (mut all, now) = with_file_limit(1 << 20);
         all.is_short_of_memory = true;
         for _ in 0..2 {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_smallest_memory_takes_ten_thousand_waiters_and_the_store_keeps_its_files() {
+    fn minimum_memory_allows_10k_waiters_and_reserves_store_files() {
         let budget = MemoryBudget::new(None, None).unwrap();
         assert!(ConnectionLimits::new(budget, 16_384).http_waiters_max() > 10_000);
         for files in [1_024, 4_096, 16_384, 1 << 20] {

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_carries_its_claims_and_an_id_of_its_own() {
+    fn token_round_trips_claims_and_has_unique_id() {
         let (key, verifier) = keys(7);
         let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
         let claims = Claims {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thief_of_the_public_key_cannot_change_a_token() {
+    fn token_cannot_be_forged_with_public_key() {
         let (key, verifier) = keys(7);
         let token = key.sign(&SHOP_CLAIMS).unwrap().text;
         let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_loopback_needs_no_tls_by_default() {
+    fn plaintext_is_allowed_only_from_loopback_by_default() {
         for (peer, is_local) in [
             ("127.0.0.2", true),
             ("::1", true),

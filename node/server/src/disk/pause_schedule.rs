@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_gets_a_turn_and_no_two_begin_within_fifteen_seconds() {
+    fn store_pause_turns_cover_all_members_without_overlap() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_hangs_keeps_no_earlier_result_back() {
+    fn hanging_read_does_not_delay_earlier_results() {
         let disk = Arc::default();
         let (readers, mut results) = readers(&disk);
         let _gate = disk.gate.write();
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_hangs_holds_up_no_other() {
+    fn hanging_read_does_not_block_later_reads() {
         let disk = Arc::default();
         let (readers, mut results) = readers(&disk);
         let gate = disk.gate.write();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn large_records_are_read_by_few_threads_and_wait_for_the_node() {
+    fn large_records_limit_concurrent_reader_threads() {
         let record = Some(Bytes::from(vec![0; POOL_BYTES / READ_COPIES / 3]));
         let disk = Arc::new(FakeDisk {
             record,
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn background_work_leaves_all_threads_of_clients_free() {
+    fn background_reads_do_not_use_client_threads() {
         let disk = Arc::default();
         let (readers, mut results) = readers(&disk);
         let hanging = || disk.hanging.load(Ordering::SeqCst);

@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_fjall_warns_of_its_size_and_it_does_so_before_the_limit() {
+    fn engine_size_warning_is_fjall_only_and_precedes_limit() {
         let at = |engine, gigabytes: u64| engine_size_warning("n1", engine, gigabytes * 1_000_000_000);
         assert_eq!(at(EngineKind::Fjall, 23), None);
         assert!(at(EngineKind::Fjall, 24).is_some_and(|condition| !condition.critical));

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancellation_reaches_only_its_own_stream_or_connection() {
+    fn cancellation_affects_only_own_stream_or_connection() {
         let pool = BytePool::new(1);
         let [stream, neighbour, foreign] =
             [pool.clone(), pool, BytePool::new(1)].map(|pool| Arc::new(SendQueue::new(pool)));

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_localhost_and_allowed_names_are_ours() {
+    fn host_header_allows_only_ips_localhost_and_listed_names() {
         let names = ["db-1.example".to_owned()];
         for host in [
             "localhost",

@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_mean_what_the_single_requests_mean() {
+    fn batch_operations_translate_like_single_requests() {
         let get = parse(r#"{"op":"get","bucket":"b","key":"k","r":1}"#);
         assert!(matches!(get, Ok(quorate_wire::Request::Get(get)) if get.r == Some(1)));
         let put = parse(r#"{"op":"put","bucket":"b","value_base64":"AAE=","if_match":"AAEC"}"#);
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_before_anything_is_asked() {
+    fn invalid_batch_operations_are_rejected_before_submission() {
         for bad in [
             r#"{"op":"get","bucket":"b","value":"v"}"#,
             r#"{"op":"get","bucket":"b","w":1}"#,

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_answered_as_it_is_unless_json_is_clearly_preferred() {
+    fn accept_header_selects_raw_value_unless_json_is_preferred() {
         for (accept, expected) in [
             // The `Accept` header that curl, fetch and Python's requests send.
             ("*/*", ResponseFormat::Value),

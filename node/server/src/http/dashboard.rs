@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_is_used_and_every_file_used_is_there() {
+    fn dashboard_files_match_their_references() {
         let here: BTreeSet<&str> = FILES.iter().map(|(path, ..)| file_name(path)).collect();
         let strings = FILES.iter().flat_map(|(_, _, text)| text.split('"'));
         // Only a relative path works under the prefix of a proxy.
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_from_elsewhere_and_no_text_becomes_markup() {
+    fn dashboard_has_no_external_urls_or_inline_code() {
         for (path, _, text) in FILES {
             // The dashboard must not use these constructs, because its content security policy would
             // block them.

@@ -516,7 +516,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_is_described() {
+    fn openapi_document_describes_every_route() {
         let document = build_document();
         let source = include_str!("../http.rs");
         let paths = document["paths"].as_object().unwrap();

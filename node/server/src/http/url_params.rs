@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_any_bytes() {
+    fn key_path_decodes_arbitrary_bytes() {
         let target = parse_path("/kv/b%20c/a/b%00%ff+?r=1").unwrap();
         assert_eq!(target.bucket, "b c");
         assert_eq!(target.key.unwrap(), &b"a/b\x00\xff+"[..]);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_any_bytes() {
+    fn prefix_parameter_decodes_arbitrary_bytes() {
         let prefix = |uri: &str| param_bytes_or_empty(&uri.parse().unwrap(), "prefix").ok();
         let some = |bytes: &'static [u8]| Some(Bytes::from_static(bytes));
         assert_eq!(prefix("/kv/b?limit=1&prefix=%ff+%2B%26"), some(b"\xff +&"));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_escapes_are_refused() {
+    fn invalid_percent_escapes_are_rejected() {
         for path in ["/kv/b/%", "/kv/b/%f", "/kv/b/%zz", "/kv/%ff/k"] {
             assert!(parse_path(path).is_err(), "{path}");
         }

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_comes_in_one_of_three_ways() {
+    fn precondition_headers_parse_to_context_and_condition() {
         let got = |pairs: &[(&'static str, &str)]| {
             parse_precondition(&headers(pairs), None).ok()?.parse().ok()
         };

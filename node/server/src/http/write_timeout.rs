@@ -111,7 +111,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
-    async fn who_does_not_read_is_given_up_and_who_reads_is_not() {
+    async fn write_times_out_only_while_client_does_not_read() {
         let (near, mut far) = tokio::io::duplex(4);
         let mut near = WriteTimeout::new(
             near,

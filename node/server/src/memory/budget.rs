@@ -255,7 +255,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn the_default_is_half_of_what_there_is_and_impossible_budgets_are_refused() {
+    fn budget_defaults_to_half_of_memory_and_rejects_bad_sizes() {
         let total = |setting, available| MemoryBudget::new(setting, available).map(|b| b.total);
         assert_eq!(total(None, Some(2 * GIB)), Ok(1024 * MIB));
         assert_eq!(total(None, Some(800 << 20)), Ok(TOTAL_MIN));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_caches_grow_with_the_budget() {
+    fn cache_size_grows_with_memory_budget() {
         let mut before = 0;
         for total in (TOTAL_MIN..64 << 30).step_by(64 * MIB) {
             let caches = MemoryBudget::new(Some(total as u64), None)
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_and_the_container_count_without_proc() {
+    fn available_memory_is_detected_without_procfs() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(available_memory_at(root.path(), Some(GIB)), Some(GIB));
         let group = root.path().join("sys/fs/cgroup");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_machine_and_all_enclosing_cgroups_counts() {
+    fn available_memory_is_minimum_of_ram_and_cgroup_limits() {
         let root = tempfile::tempdir().unwrap();
         let after = |file: &str, text: &str| {
             let path = root.path().join(file);

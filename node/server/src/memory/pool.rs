@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_wait_in_order_until_the_last_slice_is_dropped() {
+    fn pool_wakes_waiters_in_order_after_last_slice_drops() {
         let pool = BytePool::new(10);
         let lease = poll_lease(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
         let slice = lease
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_alone_fills_a_pool_and_another_still_gets_half() {
+    fn full_pool_still_grants_half_to_second_user() {
         let permits = Permits::with_hard_limit(12);
         let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
         let mut first = take_all("first");
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_holds_what_has_arrived_until_half_of_the_pool_is_in_use() {
+    fn lease_grows_incrementally_until_pool_is_half_full() {
         use futures_util::FutureExt as _;
         let pool = BytePool::new(100);
         let mut lease = pool.user_share("user").charge(0);
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_lease_grows_beyond_a_part() {
+    fn sub_pool_lets_only_one_lease_exceed_its_limit() {
         let part = BytePool::new(16 * SMALL_LEASE_BYTES).sub_pool(4);
         let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
         assert!((0..8).all(|_| large.try_grow(SMALL_LEASE_BYTES)));
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_gets_only_its_part_and_always_a_little() {
+    fn sub_pool_is_capped_but_grants_small_leases_if_parent_is_full() {
         let whole = BytePool::new(8 * SMALL_LEASE_BYTES);
         let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
         let _one = one.charge(4 * SMALL_LEASE_BYTES);

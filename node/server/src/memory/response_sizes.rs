@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_values_raise_only_the_estimate_for_gets_in_their_bucket() {
+    fn large_values_raise_get_estimate_only_in_their_bucket() {
         let sizes = ResponseSizes::new();
         let after_puts = |bucket: &str, bytes| {
             let put = Request::Put(WriteRequest {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_offered_an_address_that_their_clients_can_reach() {
+    fn advertised_address_is_reachable_by_remote_clients() {
         for (bound, advertised, offer) in [
             ("10.0.0.1:6379", "a.example:7000", Some("10.0.0.1:6379")),
             ("0.0.0.0:6379", "a.example:7000", Some("a.example:6379")),

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_client_reads_all_conflicts_or_gets_an_error() {
+    fn omitted_conflicts_become_error_for_protocol_1_clients() {
         let mut complete = reads(0);
         complete.iter_mut().for_each(reject_omitted_conflicts);
         assert_eq!(complete, reads(0));

@@ -56,7 +56,7 @@ mod tests {
     use crate::memory::pool::BytePool;
 
     #[test]
-    fn everyone_who_is_there_is_told_and_nobody_else_is_remembered() {
+    fn ring_is_pushed_to_live_clients_and_dead_ones_are_pruned() {
         let clients = ConnectedClients::default();
         let send_queue = || {
             let send_queue = Arc::new(SendQueue::new(BytePool::new(1 << 20)));

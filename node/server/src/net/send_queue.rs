@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_pack_and_fill_the_queue_until_they_are_acknowledged() {
+    fn frames_coalesce_and_count_until_acknowledged() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         assert!(matches!(push_bytes(&send_queue, b"ab"), Err(PushError::Closed)));
         send_queue.open();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_frame_is_repeated_only_after_it_has_arrived() {
+    fn duplicate_large_frame_is_skipped_while_in_flight() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         send_queue.open();
         let offer = |frame| {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_queue_is_not_waited_for_again_until_it_has_caught_up() {
+    async fn stalled_queue_fails_fast_until_half_empty() {
         let queue = SendQueue::new(BytePool::new(100));
         let no_wait = || panic!("the sender waits");
         let [first, second] = [40, 60].map(|bytes| queue.pool.charge(bytes));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_queue_drops_its_frames() {
+    fn closed_queue_drops_frames() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         send_queue.open();
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();

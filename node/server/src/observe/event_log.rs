@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_not_shown() {
+    fn key_fingerprint_does_not_reveal_key() {
         let key_fingerprint = key_fingerprint(&Bytes::from_static(b"secret"));
         assert!(key_fingerprint.starts_with("6 bytes #") && !key_fingerprint.contains("secret"));
     }

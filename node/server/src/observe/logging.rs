@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_repeats_is_limited_and_hides_no_other() {
+    fn repeated_errors_are_rate_limited_per_call_site() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = fmt::layer().with_writer(log.reopen().unwrap());
         let subscriber = tracing_subscriber::registry()
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_cannot_be_written_is_lost_and_the_next_one_is_not() {
+    fn log_writer_continues_after_write_errors() {
         let (writer, entries) = sync_channel(4);
         for line in ["one\n", "two\n", "three\n"] {
             writer.send(LogItem::Line(line.into())).unwrap();

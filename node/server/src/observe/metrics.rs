@@ -477,7 +477,7 @@ mod tests {
     use quorate_wire::{ErrorBody, GetReply};
 
     #[test]
-    fn served_requests_are_counted_by_op_and_outcome() {
+    fn requests_are_counted_by_op_and_outcome() {
         let metrics = Metrics::new("n1", 1 << 30);
         let took = Duration::from_millis(1);
         metrics.count_served(Op::Get, &Response::Got(GetReply::default()), took);
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn every_error_code_is_an_outcome() {
+    fn error_codes_map_to_outcome_labels() {
         for code in [
             ErrorCode::InvalidArgument,
             ErrorCode::Stale,

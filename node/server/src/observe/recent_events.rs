@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_entries_are_kept_and_readers_are_told_of_new_ones() {
+    fn recent_events_keep_newest_entries_and_notify_readers() {
         let recent_events = RecentEvents::default();
         for epoch in 1..=EVENTS_MAX as u64 + 2 {
             record(&recent_events, &ring(epoch));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_event_takes_the_place_of_the_earlier_one_and_names_its_key() {
+    fn repeated_event_replaces_earlier_entry_and_names_key() {
         let recent_events = RecentEvents::default();
         let siblings = |key: &'static [u8], count| Event::ManySiblings {
             key: RecordKey::new(0, BucketId(1), key.into()),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_of_a_change_of_the_ring_is_told() {
+    fn ring_change_event_has_epoch_and_phase() {
         let recent_events = RecentEvents::default();
         record(&recent_events, &ring(7));
         let json = &recent_events.since(0)[0].json;
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_request_causes_is_not_told() {
+    fn per_request_events_are_not_recorded() {
         let recent_events = RecentEvents::default();
         record(
             &recent_events,

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rounded_sleep_ends_at_a_nearby_tick() {
+    fn rounded_sleep_ends_at_nearby_tick() {
         for now_ms in 0..1_000 {
             let time = round_to_tick(now_ms, Duration::from_secs(3));
             let time_ms = u64::try_from(time.as_millis()).unwrap();

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_names_of_processes_do_not_shift_the_fields() {
+    fn proc_stat_parsing_handles_parentheses_in_process_name() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
         assert_eq!(cpu_ticks(stat), Some((12, 30)));
         assert_eq!(cpu_ticks(""), None);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn all_three_are_known_here() {
+    fn process_metrics_include_cpu_memory_and_open_files() {
         assert_eq!(metrics_text().matches("# TYPE").count(), 3);
     }
 }

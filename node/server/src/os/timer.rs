@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_latest_deadline_counts() {
+    async fn reset_timer_fires_only_at_latest_deadline() {
         let start = Instant::now();
         let mut timer = QuicRuntime.new_timer(start);
         for delay in [LAZY_RESET_MAX / 2, LAZY_RESET_MAX * 2] {

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_broadcast_has_fixed_bytes_and_a_truncated_one_is_dropped() {
+    fn broadcasts_match_golden_bytes_and_reject_truncation() {
         let published = |is_sharded, payload: &'static str| {
             Broadcast::Published(PubSubMessage {
                 is_sharded,

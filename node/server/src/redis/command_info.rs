@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_commands_are_found() {
+    fn command_getkeys_returns_key_arguments() {
         for (line, keys) in [
             ("SET a 1", "a"),
             ("MSET a 1 b 2", "a b"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_and_arguments_of_scripts_are_no_keys() {
+    fn command_getkeys_skips_timeouts_and_script_arguments() {
         for (line, keys) in [
             ("blpop a b 0", "a b"),
             ("eval s 1 a b", "a"),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_description_has_ten_elements() {
+    fn command_info_entry_has_ten_elements() {
         let Reply::Array(mset) = describe_command(find(&split_args("MSET a 1")).unwrap()) else {
             panic!("not an array");
         };

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_winner_gives_way_to_a_loser_and_is_next() {
+    async fn winning_writer_yields_to_starved_writer_then_goes_next() {
         let a = TestNode::new("a");
         let b = TestNode::new("b");
         let mut winner = a.contender(1);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_of_two_equal_claims_goes_first() {
+    async fn simultaneous_lock_claims_are_ordered_by_tiebreak() {
         let a = TestNode::new("a");
         let b = TestNode::new("b");
         let mut contenders = [a.contender(1), b.contender(2)];
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_release_only_costs_time() {
+    async fn lock_claim_expires_if_release_is_lost() {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
         b.1.claim_ttl = Duration::from_millis(20);

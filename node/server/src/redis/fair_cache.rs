@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_evicts_only_its_own_entries() {
+    fn cache_flood_evicts_only_flooding_users_entries() {
         let mut cache = FairCache::new(10);
         cache.put("shop", 0, (), 4);
         assert!(cache.get("flood", &0).is_none());

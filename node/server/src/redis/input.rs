@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_connection_keeps_what_its_client_sends_and_notices_its_end() {
+    async fn stalled_connection_buffers_input_and_detects_disconnect() {
         let (mut client, mut input, stalls) = input(1 << 20);
         let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
         let _stall = stalls.begin();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pipeline_without_room_is_cut_off_and_its_client_can_finish_writing() {
+    async fn pipeline_overflow_discards_input_without_blocking_client() {
         let (mut client, mut input, stalls) = input(50_000);
         let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
         let _stall = stalls.begin();

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_reads_and_commands_on_one_key_run_together() {
+    fn pipeline_overlaps_only_reads_or_same_key_commands() {
         let on = |key: &'static str, writes| KeyFootprint {
             key: Some((0, key.into())),
             writes,

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_computing_uses_up_the_first_slice() {
+    fn first_time_slice_counts_only_cpu_time() {
         let deadline = deadline(None);
         std::thread::sleep(2 * FIRST_TIME_SLICE);
         assert!(!deadline.has_passed());

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_has_one_node() {
+    fn slot_ranges_cover_all_hash_slots_exactly_once() {
         for count in 1..=100 {
             let mut next = 0;
             for (_, first, last) in slot_ranges(&nodes(count)) {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_the_slots_that_clients_compute() {
+    fn hash_slot_matches_redis_cluster_and_honours_tags() {
         assert_eq!(hash_slot(b"123456789"), 0x31c3);
         assert_eq!(hash_slot(b"foo"), 12_182);
         assert_eq!(hash_slot(b"a}{foo}{b}"), 12_182);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_is_one_line() {
+    fn cluster_nodes_prints_one_line_per_node() {
         assert_eq!(
             cluster_nodes_text(&nodes(2), 7),
             "id1 h:1@0 myself,master - 0 0 7 connected 0-8191\n\

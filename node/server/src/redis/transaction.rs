@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn several_keys_need_the_setting_and_no_watch() {
+    fn multi_key_transaction_needs_in_order_setting_and_no_watch() {
         let watch = WatchState::Key {
             database: 0,
             key: "a".into(),

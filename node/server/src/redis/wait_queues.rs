@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_refuses_new_keys_until_a_queue_empties() {
+    fn full_wait_table_rejects_new_keys_until_queue_empties() {
         let wait_queues = WaitQueues::new();
         let join =
             |number: usize| wait_queues.enqueue_waiter("flood", "b", &number.to_le_bytes(), false);

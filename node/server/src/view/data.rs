@@ -393,7 +393,7 @@ mod tests {
     use crate::view;
 
     #[test]
-    fn bytes_are_text_if_possible_and_fields_are_absent_where_there_is_nothing() {
+    fn read_json_uses_text_or_base64_and_omits_empty_fields() {
         let version = |value: Option<&'static [u8]>| Version {
             dot: "a:1".to_owned(),
             value: value.map(Into::into),

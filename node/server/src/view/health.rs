@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_change_names_only_the_faults_that_delay_it() {
+    fn ring_change_delay_names_only_relevant_faults() {
         let delay_with = |change: fn(&mut [TransferRow; 2])| {
             let mut rows = [("n1", 0), ("n4", 9)].map(|(node, total)| TransferRow {
                 node: node.to_owned(),

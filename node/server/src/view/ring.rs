@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_receivers_are_the_same_before_and_after_reads_switch() {
+    fn moving_partitions_are_unchanged_by_read_switch() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert!(moving_partitions(&stable, &[Placement::new(1)]).is_empty());
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn rings_of_different_numbers_of_partitions_are_compared_by_what_they_cover() {
+    fn overlapping_owners_handles_different_partition_counts() {
         let coarse = ring(&["n1", "n2"], 64);
         let fine = ring(&["n1", "n2"], 128);
         for partition in 0..64 {

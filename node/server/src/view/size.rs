@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_counted_is_called_exact() {
+    fn bucket_size_is_exact_only_if_fully_counted() {
         use Accuracy::{Estimate, Exact};
         assert_eq!(parts(&measure(0, 1, 0)), [(0, Exact); 3]);
         assert_eq!(
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_a_listing_gives_an_estimate_within_a_tenth() {
+    fn partial_listing_estimates_size_within_ten_percent() {
         let found = parts(&measure(30_000, 2, 5_000));
         for ((value, accuracy), truth) in found.into_iter().zip([30_000, 60_000, 1_200_000]) {
             assert_eq!(accuracy, Accuracy::Estimate);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_large_collections_give_only_a_lower_bound() {
+    fn few_large_collections_give_only_lower_bound() {
         let expected = [2, 5_000, 40].map(|value| (value, Accuracy::AtLeast));
         assert_eq!(parts(&measure(4, 3_000, 5_000)), expected);
     }

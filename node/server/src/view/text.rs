@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_and_sizes_read_as_people_write_them() {
+    fn durations_and_sizes_parse_with_units() {
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse_duration("1h"), Ok(Duration::from_hours(1)));
         assert_eq!(parse_duration("5"), Ok(Duration::from_secs(5)));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_times_are_short() {
+    fn sizes_and_durations_format_compactly() {
         let sizes = [0, 1023, 1024, 65536 << 10, (1 << 30) + (1 << 29), u64::MAX];
         let expected = [
             "0 B", "1023 B", "1.0 KiB", "64.0 MiB", "1.5 GiB", "16.0 EiB",
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_right_at_the_edges() {
+    fn rfc3339_handles_epoch_leap_day_and_overflow() {
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(rfc3339(951_782_400_000), "2000-02-29T00:00:00.000Z");
         assert_eq!(rfc3339(1_767_225_599_999), "2025-12-31T23:59:59.999Z");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn hex_is_strict() {
+    fn unhex_rejects_odd_length_and_invalid_digits() {
         assert_eq!(unhex("00fF"), Some(vec![0, 255]));
         assert_eq!(unhex("0"), None);
         assert_eq!(unhex("zz"), None);

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_full_disk_ends_the_wait_and_its_node_is_named() {
+    fn full_disk_failure_names_node() {
         let row = |name: &str| NodeStatus {
             name: name.to_owned(),
             ..NodeStatus::default()
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_shows_count_rate_and_trouble() {
+    fn progress_shows_count_rate_and_last_error() {
         let took = Duration::from_secs(2);
         assert_eq!(progress_text(10, "lines", took, None), "10 lines  5/s");
         assert_eq!(

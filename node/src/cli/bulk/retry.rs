@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_of_an_error_stays_and_advice_that_cannot_be_followed_goes() {
+    fn bulk_error_keeps_cause_and_drops_retry_advice() {
         let error = |code| quorate_wire::ErrorBody::new(code, "n2 is down").with_advice("Wait");
         for (error, shown) in [
             (

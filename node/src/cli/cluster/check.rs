@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_three_may_stop_and_two_may_not() {
+    fn quorum_survives_stopping_one_of_three_but_not_two() {
         let ring = ring(3);
         let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &[]));
         assert_eq!(
@@ -517,14 +517,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refilled_counts_for_writes_only() {
+    fn rebuilding_node_counts_only_for_writes() {
         let ring = ring(3);
         let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &["n2"]));
         assert_eq!((left.unreadable, left.unwritable), (16, 0));
     }
 
     #[test]
-    fn fallbacks_count_unless_primaries_are_asked_for_or_sloppy_is_off() {
+    fn fallbacks_count_only_with_sloppy_quorum_and_no_pw() {
         let ring = ring(6);
         let unavailable = ["n1", "n2"];
         let lost = |sloppy, pw| {
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unhealthy_node_counts_only_for_what_it_can_serve() {
+    fn node_conditions_exclude_node_from_affected_quorums() {
         let ring = ring(3);
         for (kind, critical, stops, failing) in [
             (ConditionKind::DiskHanging, true, "n1", (16, 16)),
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_on_either_side_speak_against_it() {
+    fn undelivered_hints_block_stop() {
         let ring = ring(3);
         let row = |name: &str, hints_held, hints_owed| NodeStatus {
             name: name.to_owned(),

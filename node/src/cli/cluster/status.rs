@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_blocks_tombstone_gc_for_long_is_named_once() {
+    fn long_tombstone_gc_blocker_is_reported_once() {
         let row = |(node, seconds): (&str, u64)| NodeStatus {
             version: Some(String::new()),
             gc_blocker: Some(GcBlocker {
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_named_although_gossip_takes_it_for_up() {
+    fn unresponsive_node_is_reported_while_gossip_says_up() {
         // Only a node that has answered reports its software version.
         let row = |name: &str, version: Option<&str>| NodeStatus {
             name: name.to_owned(),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_nodes_in_trouble_fit_on_a_screen() {
+    fn status_of_100_unhealthy_nodes_fits_one_screen() {
         let row = |number: u64| {
             let is_up = !number.is_multiple_of(10);
             NodeStatus {

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_answer_about_a_key_counts_and_other_clusters_do_not() {
+    fn newest_context_wins_per_key_and_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");
         let k = key_hash("b", &"k".into());
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_stays_small_private_and_whole_while_many_write_it() {
+    fn context_file_stays_bounded_and_valid_under_concurrency() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");

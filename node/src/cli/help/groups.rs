@@ -62,7 +62,7 @@ mod tests {
     use crate::cli::grammar::Cli;
 
     #[test]
-    fn every_command_is_listed_in_exactly_one_group() {
+    fn help_lists_each_command_in_one_group() {
         let help = with_grouped_help(Cli::command()).render_help().to_string();
         for command in Cli::command().get_subcommands() {
             let name = command.get_name();

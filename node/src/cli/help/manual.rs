@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_that_people_are_told_to_type_is_understood() {
+    fn documented_commands_parse() {
         let documented = documented_commands();
         assert!(documented.len() > 30, "{documented:?}");
         for text in documented {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_command_is_recognised() {
+    fn misspelt_command_gets_suggestion() {
         assert_eq!(closest_command("", "exprot").as_deref(), Some("export"));
         assert_eq!(closest_command("", "dlete").as_deref(), Some("delete"));
         assert_eq!(closest_command("ring", "comit").as_deref(), Some("commit"));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_an_example() {
+    fn every_command_has_help_example() {
         let grammar = grammar();
         let found = commands(&grammar, "");
         assert!(found.len() > 40);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn every_example_is_understood_as_the_command_it_is_of() {
+    fn help_examples_parse_as_their_own_command() {
         for (name, command) in commands(&grammar(), "") {
             for text in examples_of(command) {
                 let text = text.split(" > ").next().unwrap();

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_comparison_after_the_start_of_the_command_counts() {
+    fn repair_wait_ignores_comparisons_before_its_start() {
         for (agreed_ms_ago, counts) in [(None, false), (Some(1_001), false), (Some(999), true)] {
             let pair = PairStatus {
                 done: true,

@@ -640,7 +640,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_strong_value_is_the_same_under_a_new_ballot_until_it_is_replaced_or_expires() {
+    fn strong_version_identity_ignores_paxos_ballot() {
         let version = |dot: &str, op_id: &'static str, tombstone| Version {
             dot: dot.to_owned(),
             op_id: op_id.into(),

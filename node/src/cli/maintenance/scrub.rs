@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_forgot_our_wish_gets_another_goal() {
+    fn scrub_wait_tracks_new_request_after_node_restart() {
         let mut awaited = BTreeMap::new();
         record_awaited_scrubs(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
         assert_eq!(unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited), ["n2"]);

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_counts_a_forwarded_write_once() {
+    fn slow_summary_counts_forwarded_write_once() {
         let coordinated = SlowRequest {
             forwarded_by: Some("n1".to_owned()),
             ..slow_request("n2", "n3", 2_000)
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quick_refusal_is_explained_by_its_latest_message() {
+    fn slow_report_shows_latest_message_per_error_code() {
         let rejected = |ended_ms, message: &str| SlowRequest {
             node: "n1".to_owned(),
             ended_ms,

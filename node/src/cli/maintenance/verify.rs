@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_through_the_tokens_is_told_in_percent() {
+    fn verify_progress_percent_follows_cursor_token() {
         assert_eq!(percent(b""), 0);
         assert_eq!(percent(&[0x80, 0, 0, 0, 0, 0, 0, 0, 1]), 50);
         assert_eq!(percent(&[0xff; 8]), 99);

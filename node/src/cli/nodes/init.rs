@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_a_host_with_an_optional_port_and_settings() {
+    fn node_argument_parses_host_port_and_settings() {
         for (text, name, address, listen, http_port) in [
             ("10.0.0.1", "n2", "10.0.0.1:7400", "10.0.0.1:7400", 8400),
             ("fd00::1", "n2", "[fd00::1]:7400", "[fd00::1]:7400", 8400),

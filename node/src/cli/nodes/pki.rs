@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_name_the_key_of_their_ca_and_need_one_that_is_valid() {
+    fn certificates_carry_ca_key_id_and_need_unexpired_ca() {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         let dirs = [dir.path().join("n1")];

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_options_and_values_are_completed() {
+    fn completion_offers_commands_options_and_values() {
         assert_eq!(candidates("expl"), ["explain"]);
         assert_eq!(
             candidates("quorate ring stage re"),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn words_used_before_are_completed_where_they_may_stand() {
+    fn completion_offers_history_values_of_same_argument() {
         assert_eq!(candidates("put "), ["carts", "default", "users"]);
         assert_eq!(candidates("export de"), ["default"]);
         assert_eq!(candidates("put --w 2 carts be"), ["berta"]);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_has_words_of_its_own() {
+    fn completion_offers_prompt_commands() {
         assert_eq!(candidates(":"), [":kill"]);
         assert_eq!(candidates(":kill n"), ["n1", "n2"]);
         assert_eq!(candidates("nonsense --what "), Vec::<String>::new());

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_split_as_a_shell_does() {
+    fn split_matches_shell_quoting_rules() {
         for line in [
             &b"put default k v"[..],
             b"  put 'two words' \"a \\\"b\\\" \\n\" c\\ d # a comment",
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_that_is_shown_can_be_typed_back() {
+    fn displayed_keys_parse_back_to_same_bytes() {
         let keys: [&[u8]; 10] = [
             b"plain",
             b"two words",
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_is_named_as_it_can_be_typed_from_here() {
+    fn program_path_is_relative_to_current_directory() {
         let here = Path::new("/home/anna/quorate");
         for (typed, shown) in [
             ("quorate", "quorate"),

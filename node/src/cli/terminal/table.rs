@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_fit_their_cells() {
+    fn table_columns_fit_widest_cell() {
         let columns = [
             Column::Left("NODE"),
             Column::LeftIfUsed("SITE"),

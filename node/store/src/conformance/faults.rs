@@ -200,7 +200,7 @@ impl FaultFixture {
 
 const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last];
 
-fn corrupt_data_block_becomes_a_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
+fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
     for level in LEVELS {
         let mut case = FaultFixture::corrupted(kind, level, BlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
@@ -269,7 +269,7 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
 }
 
 /// Gives each attempt a little more room, so that it fails at a later step.
-fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
+fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else { return };
     for (resource, step) in [(DiskResource::Bytes, 128 << 10), (DiskResource::Inodes, 1)] {
         let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
@@ -301,7 +301,7 @@ fn full_disk_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>
     }
 }
 
-fn repair_resumes_when_a_full_disk_has_room(kind: Option<EngineKind>) {
+fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else { return };
     let mut case = FaultFixture::corrupted(kind, LsmLevel::Last, BlockKind::Data);
     case.store.fill_disk(DiskResource::Bytes, 0);
@@ -315,7 +315,7 @@ fn repair_resumes_when_a_full_disk_has_room(kind: Option<EngineKind>) {
     case.check_loss_of_one_block();
 }
 
-fn possibly_superseded_records_move_to_the_quarantine(kind: Option<EngineKind>) {
+fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
     let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
     let lost = case.check_gaps_and_refill();
     let parse = |(key, value)| {
@@ -338,7 +338,7 @@ fn possibly_superseded_records_move_to_the_quarantine(kind: Option<EngineKind>) 
     assert!(case.dir().join("engine.damaged-1").exists());
 }
 
-fn several_corrupt_blocks_cost_only_their_own_ranges(kind: Option<EngineKind>) {
+fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     // The first block also has the commit number. The block of the old value lies below another corrupt one.
     let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
@@ -359,7 +359,7 @@ fn several_corrupt_blocks_cost_only_their_own_ranges(kind: Option<EngineKind>) {
     );
 }
 
-fn corrupt_index_below_a_corrupt_block_uncovers_no_old_value(kind: Option<EngineKind>) {
+fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     case.store
         .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), BlockKind::Data);
@@ -369,14 +369,14 @@ fn corrupt_index_below_a_corrupt_block_uncovers_no_old_value(kind: Option<Engine
     assert!(case.check_gaps_and_refill().contains(&CORRUPT_KEY));
 }
 
-fn compaction_repairs_a_block_that_no_read_has_met(kind: Option<EngineKind>) {
+fn compaction_repairs_unread_corrupt_block(kind: Option<EngineKind>) {
     let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
     assert_eq!(case.store.disk_engine().and_then(compact), None);
     assert_ne!(case.store.gaps(), []);
     case.check_loss_of_one_block();
 }
 
-fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
+fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     let copy = case.dir().join("engine.meta");
     let outdated = fs::read(&copy).unwrap();
@@ -398,7 +398,7 @@ fn own_state_is_restored_only_from_a_current_copy(kind: Option<EngineKind>) {
     assert!(case.check_gaps_and_refill().len() <= BLOCK_KEYS);
 }
 
-fn own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another(kind: Option<EngineKind>) {
+fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     case.store.corrupt(&META_KEY, &value(KEYS, 1), BlockKind::Data);
     case.store
@@ -408,7 +408,7 @@ fn own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another(kind: Optio
     assert!(case.check_gaps_and_refill().len() <= 3 * BLOCK_KEYS);
 }
 
-fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
+fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::Last);
     let put = |key, value| Write::Put {
         table: Table::Trees,
@@ -436,7 +436,7 @@ fn lost_merkle_hashes_cannot_be_sealed_again(kind: Option<EngineKind>) {
     );
 }
 
-fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>) {
+fn deleted_wal_is_replaced_at_runtime_or_shutdown(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     let wals = |case: &FaultFixture| {
         let files = case.store.files().into_iter();
@@ -465,7 +465,7 @@ fn deleted_wal_is_replaced_while_running_or_at_the_stop(kind: Option<EngineKind>
 }
 
 /// Kills each attempt a little later than the one before, until one has completed.
-fn kill_at_any_step_of_a_repair_loses_nothing_more(kind: Option<EngineKind>) {
+fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     if let Some(dir) = env::var_os("STORE_TO_REPAIR") {
         writeln!(std::io::stderr(), "opening").unwrap();
         let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
@@ -509,12 +509,12 @@ macro_rules! run_on {
 macro_rules! failure_model {
     ($kind:expr) => {
         run_on!($kind;
-            corrupt_data_block_becomes_a_gap_and_keeps_newer_writes
+            corrupt_data_block_becomes_gap_and_keeps_newer_writes
             corrupt_index_block_loses_values_only_within_gaps
             corrupt_filter_block_loses_nothing;
             full_disk_rejects_commits_serves_reads_and_recovers
-            full_disk_at_any_step_of_a_repair_loses_nothing_more
-            repair_resumes_when_a_full_disk_has_room
+            full_disk_during_repair_causes_no_further_loss
+            repair_resumes_after_full_disk_is_freed
         );
     };
 }
@@ -523,15 +523,15 @@ macro_rules! real_engine {
     ($kind:ident) => {
         failure_model!(Some(crate::EngineKind::$kind));
         run_on!(Some(crate::EngineKind::$kind);
-            possibly_superseded_records_move_to_the_quarantine
-            several_corrupt_blocks_cost_only_their_own_ranges
-            corrupt_index_below_a_corrupt_block_uncovers_no_old_value
-            compaction_repairs_a_block_that_no_read_has_met
-            own_state_is_restored_only_from_a_current_copy
-            own_state_in_one_corrupt_file_survives_a_corrupt_block_in_another
-            lost_merkle_hashes_cannot_be_sealed_again
-            deleted_wal_is_replaced_while_running_or_at_the_stop;
-            kill_at_any_step_of_a_repair_loses_nothing_more
+            repair_quarantines_possibly_superseded_records
+            multiple_corrupt_blocks_lose_only_their_ranges
+            corrupt_index_below_corrupt_block_resurrects_no_value
+            compaction_repairs_unread_corrupt_block
+            node_metadata_is_restored_only_from_current_copy
+            node_metadata_survives_corruption_in_multiple_files
+            lost_merkle_hashes_cannot_be_marked_valid
+            deleted_wal_is_replaced_at_runtime_or_shutdown;
+            kill_during_repair_causes_no_further_loss
         );
     };
 }

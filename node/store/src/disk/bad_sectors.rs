@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sector_is_bad_only_if_it_keeps_failing_on_a_working_disk() {
+    fn sector_is_bad_only_after_repeated_failures_on_working_disk() {
         let failing = |times: usize| {
             let mut left = 0..times;
             move || Ok(left.next().is_some())

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_is_not_forgotten_while_its_put_may_be_in_progress() {
+    fn bucket_stays_listed_while_put_may_be_in_flight() {
         let bucket = BucketId(1);
         let mut buckets = KnownBuckets::default();
         buckets.add_discovered(Vec::new());

@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_this_key() {
+    fn record_engine_key_matches_golden_bytes() {
         let golden = b"\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03k";
         assert_eq!(key(3, 2), golden);
         assert_eq!(store_key(golden), &golden[9..]);
     }
 
     #[test]
-    fn a_loss_across_buckets_has_a_gap_for_each() {
+    fn lost_range_across_buckets_yields_gap_per_bucket() {
         const END: u64 = u64::MAX;
         let buckets = [1, 3, 5].map(BucketId);
         let known = Some(&buckets[..]);

@@ -218,7 +218,7 @@ fn is_intact(key: u32, value: &[u8]) -> bool {
 }
 
 #[test]
-fn a_killed_engine_opens_with_everything() {
+fn killed_engine_recovers_all_acknowledged_writes() {
     for tables in [false, true] {
         let (dir, engine, acknowledged) = populated_engine(tables);
         let copy = copy_as_if_killed(dir.path());
@@ -231,7 +231,7 @@ fn a_killed_engine_opens_with_everything() {
 }
 
 #[test]
-fn a_crash_during_its_creation_costs_nothing() {
+fn crash_during_engine_creation_reports_no_loss() {
     let dir = tempfile::tempdir().unwrap();
     drop(DiskEngine::open(dir.path(), options()).unwrap());
     for victim in files(&dir.path().join("engine"), &|_| true) {
@@ -244,7 +244,7 @@ fn a_crash_during_its_creation_costs_nothing() {
 }
 
 #[test]
-fn no_damage_to_the_journal_loses_anything_silently() {
+fn journal_corruption_causes_no_silent_loss() {
     let (dir, engine, acknowledged) = populated_engine(false);
     let mut rng = Pcg64Mcg::new(7);
     for round in 0..48 {
@@ -272,7 +272,7 @@ fn no_damage_to_the_journal_loses_anything_silently() {
 }
 
 #[test]
-fn no_damage_to_tables_loses_anything_silently() {
+fn sstable_corruption_causes_no_silent_loss() {
     let (dir, engine, acknowledged) = populated_engine(true);
     let mut rng = Pcg64Mcg::new(11);
     for round in 0..48 {
@@ -295,7 +295,7 @@ fn no_damage_to_tables_loses_anything_silently() {
 }
 
 #[test]
-fn no_missing_file_loses_anything_silently() {
+fn missing_file_causes_no_silent_loss() {
     let (dir, engine, acknowledged) = populated_engine(true);
     let engine_dir = dir.path().join("engine");
     let all = files(&engine_dir, &|path| !path.ends_with("lock"));
@@ -319,7 +319,7 @@ fn no_missing_file_loses_anything_silently() {
 }
 
 #[test]
-fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
+fn torn_unacknowledged_batch_reports_no_loss() {
     let (dir, mut engine, acknowledged) = populated_engine(false);
     let before = copy_as_if_killed(dir.path());
     let journal = files(dir.path(), &is_journal).pop().unwrap();
@@ -359,7 +359,7 @@ fn a_torn_group_that_was_never_acknowledged_costs_nothing() {
 }
 
 #[test]
-fn the_audit_understands_what_the_engine_writes() {
+fn journal_audit_parses_real_engine_output() {
     let (dir, engine, _) = populated_engine(true);
     let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
     let keys = AuditKeys {
@@ -372,7 +372,7 @@ fn the_audit_understands_what_the_engine_writes() {
 }
 
 #[test]
-fn amnesia_ends_when_the_node_has_dealt_with_it() {
+fn lost_writes_are_reported_until_cleared() {
     let (dir, engine, acknowledged) = populated_engine(false);
     drop(engine);
     let journal = files(dir.path(), &is_journal).pop().unwrap();
@@ -415,7 +415,7 @@ fn readers_see_commits_from_other_threads() {
 }
 
 #[test]
-fn a_full_disk_refuses_objects_and_takes_facts_and_deletes() {
+fn full_disk_rejects_records_but_accepts_metadata_and_deletes() {
     let dir = tempfile::tempdir().unwrap();
     let options = DiskOptions {
         disk_reserve_bytes: u64::MAX,
@@ -443,7 +443,7 @@ fn a_full_disk_refuses_objects_and_takes_facts_and_deletes() {
 }
 
 #[test]
-fn commits_missing_between_journals_are_a_hole() {
+fn audit_detects_commits_missing_between_journals() {
     let (dir, engine, _) = populated_engine(false);
     let path = files(dir.path(), &is_journal).pop().unwrap();
     let bytes = fs::read(path).unwrap();

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_stops_among_markers_and_the_next_one_goes_on_from_there() {
+    fn scan_stops_at_deletion_marker_limit_and_resumes() {
         let directory = tempfile::tempdir().unwrap();
         // Without workers, no compaction removes the markers.
         let opened = database::open(directory.path(), DiskOptions::default(), 0);

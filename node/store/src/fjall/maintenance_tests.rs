@@ -137,7 +137,7 @@ fn reopened(dir: &TempDir, engine: DiskEngine) -> DiskEngine {
 }
 
 #[test]
-fn the_size_of_memtables_may_change_at_each_start() {
+fn memtable_size_can_change_between_restarts() {
     let dir = tempfile::tempdir().unwrap();
     for (memtable_bytes_max, holds_all) in [(1 << 30, true), (50_000, false), (1 << 30, true)] {
         let options = DiskOptions {
@@ -156,7 +156,7 @@ fn the_size_of_memtables_may_change_at_each_start() {
 }
 
 #[test]
-fn space_comes_back_without_further_writes() {
+fn idle_store_reclaims_deleted_space() {
     let (_dir, mut engine, table) = populated_engine(options());
     let deletes: Vec<Write> = (0..KEYS).map(delete).collect();
     engine.commit(&deletes, Persist::Now).unwrap();
@@ -164,7 +164,7 @@ fn space_comes_back_without_further_writes() {
 }
 
 #[test]
-fn a_large_idle_store_gives_back_space_in_its_turn() {
+fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     let (_dir, mut engine, table) = populated_engine(DiskOptions {
         whole_compaction_bytes_max: 0,
         disk_low_bytes: 0,
@@ -184,7 +184,7 @@ fn a_large_idle_store_gives_back_space_in_its_turn() {
 }
 
 #[test]
-fn samples_give_back_the_space_of_a_store_with_many_tables() {
+fn sampling_reclaims_space_across_many_sstables() {
     const MANY: u64 = 3 * KEYS;
     let options = DiskOptions {
         whole_compaction_bytes_max: 0,
@@ -213,7 +213,7 @@ fn samples_give_back_the_space_of_a_store_with_many_tables() {
 }
 
 #[test]
-fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
+fn full_and_per_table_compaction_keep_exactly_live_values() {
     for whole_compaction_bytes_max in [u64::MAX, 0] {
         let options = DiskOptions {
             whole_compaction_bytes_max,
@@ -251,7 +251,7 @@ fn a_compaction_keeps_exactly_the_live_values_as_a_whole_and_table_by_table() {
 }
 
 #[test]
-fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
+fn full_disk_accepts_deletes_grouped_with_rejected_puts() {
     let (dir, engine, _) = populated_engine(options());
     engine.writer.lock().options.disk_reserve_bytes = free_bytes(dir.path()).unwrap() / 2 * 3;
     let tombstone = Bytes::from_static(b"tombstone");
@@ -275,7 +275,7 @@ fn a_full_disk_takes_the_deletes_of_a_group_whose_values_it_refuses() {
 }
 
 #[test]
-fn closing_a_gap_does_not_hide_a_second_loss_of_the_same_range() {
+fn closing_gap_does_not_hide_second_loss_of_same_range() {
     let (dir, mut engine, _) = populated_engine(options());
     let [first, _] = [1, 2].map(|version| {
         let table = write_sstable(&mut engine, &versioned_puts(KEYS..KEYS + 100, version));
@@ -291,7 +291,7 @@ fn closing_a_gap_does_not_hide_a_second_loss_of_the_same_range() {
 }
 
 #[test]
-fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
+fn manual_compaction_repairs_last_block_of_large_filter() {
     let (dir, mut engine, _) = populated_engine(options());
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
     write_sstable(&mut engine, &small.collect::<Vec<_>>());
@@ -323,7 +323,7 @@ fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
 }
 
 #[test]
-fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
+fn commits_continue_after_compaction_hits_corrupt_block() {
     let (dir, mut engine, table) = populated_engine(options());
     corrupt(&table, &value(300, 1)[..32]);
     // No read touches the damaged block. Write more SSTables, until a compaction runs into it.
@@ -348,7 +348,7 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
 }
 
 #[test]
-fn waiting_for_a_read_that_hangs_holds_up_no_commit_and_no_other_read() {
+fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let dir = TempDir::new().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let reader = engine.reader();
@@ -374,7 +374,7 @@ fn put_in_bucket(bucket: u64, token: u64) -> Write {
 }
 
 #[test]
-fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage() {
+fn scan_skips_other_buckets_and_stops_before_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     engine.reader.queue().update(|state| state.stop = true);
@@ -401,7 +401,7 @@ fn a_scan_of_one_bucket_reads_no_block_of_another_and_a_merge_ends_before_damage
 }
 
 #[test]
-fn commits_go_on_if_the_engine_starts_no_compaction() {
+fn commits_continue_when_engine_starts_no_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     engine.reader.queue().update(|state| state.stop = true);
@@ -423,7 +423,7 @@ fn commits_go_on_if_the_engine_starts_no_compaction() {
 }
 
 #[test]
-fn pages_by_token_are_the_same_as_from_one_sorted_map() {
+fn multi_bucket_scan_matches_sorted_map() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let mut model = crate::MemoryEngine::new();

@@ -94,13 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreadable_file_is_named_by_the_error() {
+    fn unreadable_file_name_is_parsed_from_error() {
         let wal = "/d/engine: IO error: While reading: /d/engine/000008.log: I/O error";
         assert_eq!(unreadable_file(wal), Some("000008.log"));
     }
 
     #[test]
-    fn errors_count_as_corruption_or_a_full_disk_only_if_that_is_certain() {
+    fn errors_classify_as_corruption_or_full_disk_only_when_certain() {
         for (fault, message) in [
             (
                 ErrorClass::Other,

@@ -51,7 +51,7 @@ fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
 
 #[test]
 #[ignore = "starts child processes"]
-fn deletes_empty_a_disk_that_the_store_has_filled() {
+fn deletes_free_space_on_full_disk() {
     let Some(disk) = rerun_on_small_disk() else { return };
     let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
     let mut count = 0;
@@ -76,7 +76,7 @@ fn deletes_empty_a_disk_that_the_store_has_filled() {
 
 #[test]
 #[ignore = "starts child processes"]
-fn commits_resume_after_the_wal_a_flush_or_a_compaction_ran_out_of_space() {
+fn commits_resume_after_enospc_in_wal_flush_or_compaction() {
     let Some(disk) = rerun_on_small_disk() else { return };
     let (dir, ballast) = (disk.join("data"), disk.join("ballast"));
     let (mut engine, _) = DiskEngine::open(&dir, options(0)).unwrap();

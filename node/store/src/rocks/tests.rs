@@ -229,7 +229,7 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
 }
 
 #[test]
-fn no_corrupt_or_missing_file_loses_anything_silently() {
+fn corrupt_or_missing_file_causes_no_silent_loss() {
     let original = populated_dir();
     assert_eq!(reopen_and_check(&copy(&original), "intact").lost_writes, None);
     let mut random = Pcg64Mcg::new(3);
@@ -260,7 +260,7 @@ fn no_corrupt_or_missing_file_loses_anything_silently() {
 }
 
 #[test]
-fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
+fn truncated_manifest_is_detected_despite_intact_last_commit() {
     let original = populated_dir();
     let mut holes = 0;
     for cut in (1..file_bytes(&original, "MANIFEST")).step_by(40) {
@@ -279,7 +279,7 @@ fn a_truncated_manifest_is_detected_although_the_last_commit_is_there() {
 }
 
 #[test]
-fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
+fn lost_wal_tail_is_reported_only_if_synced() {
     for persist in [Persist::Now, Persist::Later] {
         let dir = populated_dir();
         let (mut engine, _) = start(&dir);
@@ -301,7 +301,7 @@ fn a_lost_wal_tail_is_a_loss_only_if_it_was_durable() {
 }
 
 #[test]
-fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
+fn crash_with_multiple_wals_keeps_prefix_of_commits() {
     for is_power_cut in [false, true] {
         let (dir, mut engine) = new_engine(options());
         let db = adapter(&engine).db().unwrap();
@@ -332,7 +332,7 @@ fn a_crash_with_several_wals_keeps_a_prefix_of_the_commits() {
 }
 
 #[test]
-fn a_flush_syncs_the_wal() {
+fn flush_syncs_wal() {
     let (_dir, mut engine) = new_engine(options());
     let rocks = adapter(&engine);
     let has_syncs = |count: u32| {
@@ -355,7 +355,7 @@ fn a_flush_syncs_the_wal() {
 }
 
 #[test]
-fn a_scan_never_passes_a_corrupt_block() {
+fn scan_stops_at_corrupt_block() {
     for (reverse, only) in [
         (false, None),
         (true, None),
@@ -388,7 +388,7 @@ fn a_scan_never_passes_a_corrupt_block() {
 }
 
 #[test]
-fn idle_store_repairs_a_block_that_an_automatic_compaction_meets() {
+fn idle_store_repairs_corruption_found_by_compaction() {
     let dir = populated_dir();
     corrupt(&dir, &value(75));
     let (mut engine, _) = start(&dir);
@@ -405,7 +405,7 @@ fn idle_store_repairs_a_block_that_an_automatic_compaction_meets() {
 }
 
 #[test]
-fn repair_in_the_last_level_keeps_all_other_sstables() {
+fn last_level_repair_keeps_other_sstables() {
     let (dir, mut engine) = new_engine(DiskOptions {
         table_bytes: 64 << 10,
         ..options()
@@ -429,7 +429,7 @@ fn repair_in_the_last_level_keeps_all_other_sstables() {
 }
 
 #[test]
-fn missing_sstable_above_much_data_leaves_the_store_unopened_and_unchanged() {
+fn missing_sstable_shadowing_many_rows_fails_open_without_changes() {
     let dir = populated_dir();
     fs::remove_file(files(&dir, ".sst").pop().unwrap()).unwrap();
     let before = files(&dir, ".sst");
@@ -444,7 +444,7 @@ fn missing_sstable_above_much_data_leaves_the_store_unopened_and_unchanged() {
 }
 
 #[test]
-fn start_completes_an_interrupted_replacement_of_the_engine() {
+fn open_completes_interrupted_engine_replacement() {
     let (dir, other) = (populated_dir(), populated_dir());
     fs::rename(
         other.path().join("engine"),
@@ -456,7 +456,7 @@ fn start_completes_an_interrupted_replacement_of_the_engine() {
 }
 
 #[test]
-fn space_comes_back_on_an_idle_store() {
+fn idle_store_reclaims_deleted_space() {
     // Tombstone records, scattered deletes, a moved range, and a dropped bucket.
     let cases = [
         (0..20_000, 2, Some(Bytes::from("tombstone"))),
@@ -483,7 +483,7 @@ fn space_comes_back_on_an_idle_store() {
 }
 
 #[test]
-fn scans_do_not_keep_passing_the_markers_of_a_drained_queue() {
+fn scan_over_deletion_markers_triggers_their_compaction() {
     let (_dir, mut engine) = new_engine(options());
     // Too few bytes to be worth reclaiming.
     set(&mut engine, 0..10_000, |_| Some(Bytes::new()));
@@ -512,7 +512,7 @@ fn scans_do_not_keep_passing_the_markers_of_a_drained_queue() {
 }
 
 #[test]
-fn a_write_stall_delays_commits_and_is_counted() {
+fn write_stall_delays_commits_and_is_counted() {
     let (_dir, mut engine) = new_engine(DiskOptions {
         table_bytes: 32 << 10,
         ..options()
@@ -540,7 +540,7 @@ fn a_write_stall_delays_commits_and_is_counted() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn memory_open_files_and_the_wal_stay_within_their_limits() {
+fn memory_open_files_and_wal_stay_within_limits() {
     let (dir, mut engine) = new_engine(DiskOptions {
         cache_bytes: MIB,
         memtable_bytes_max: MIB,
@@ -570,7 +570,7 @@ fn memory_open_files_and_the_wal_stay_within_their_limits() {
 }
 
 #[test]
-fn error_that_does_not_recur_loses_nothing() {
+fn transient_error_loses_no_data() {
     for error in [
         "Corruption: block checksum mismatch in FILE offset 0",
         "IO error: No such file or directory: FILE",
@@ -587,7 +587,7 @@ fn error_that_does_not_recur_loses_nothing() {
 }
 
 #[test]
-fn space_of_deletes_comes_back_after_a_restart() {
+fn deleted_space_is_reclaimed_after_restart() {
     let (dir, mut engine) = new_engine(options());
     put(&mut engine, 0..10_000);
     assert_eq!(compact(&engine), None);
@@ -598,7 +598,7 @@ fn space_of_deletes_comes_back_after_a_restart() {
 }
 
 #[test]
-fn a_low_disk_gets_back_the_space_of_deletes_before_a_restart() {
+fn low_disk_reclaims_space_without_saved_estimate() {
     let (dir, mut engine) = new_engine(options());
     put(&mut engine, 0..2_000);
     assert_eq!(compact(&engine), None);

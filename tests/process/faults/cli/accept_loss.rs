@@ -90,7 +90,7 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn strong_requests_and_queries_in_a_lost_range_name_accept_loss() {
+fn strong_and_query_errors_in_lost_range_suggest_accept_loss() {
     use quorate_harness::{engine_files::sstables, wait_until, words};
 
     let dev = DevCluster::with_engine(1, "rocksdb");

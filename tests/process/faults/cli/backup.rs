@@ -21,7 +21,7 @@ fn corrupt_file(file: &Path) {
 }
 
 #[test]
-fn a_backup_holds_everything_and_comes_back() {
+fn full_and_incremental_backups_round_trip() {
     let dev = DevCluster::start();
     let line = |n: u32| format!("k{n}\tvalue {n}\n");
     let lines: String = (0..3_000).map(line).collect();
@@ -110,7 +110,7 @@ fn a_backup_holds_everything_and_comes_back() {
 }
 
 #[test]
-fn a_restore_does_not_replace_what_is_written_while_it_runs() {
+fn restore_keeps_concurrent_writes() {
     let dev = DevCluster::start();
     let modes = ["lww", "siblings", "strong"];
     // The restore begins with this bucket, where w=3 makes it wait for the third node.
@@ -141,7 +141,7 @@ fn a_restore_does_not_replace_what_is_written_while_it_runs() {
 }
 
 #[test]
-fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
+fn restored_lww_value_loses_to_unseen_newer_write() {
     let dev = DevCluster::start();
     for bucket in ["old", "live"] {
         dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
@@ -165,7 +165,7 @@ fn a_restored_value_loses_against_a_write_that_the_restore_could_not_see() {
 }
 
 #[test]
-fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
+fn backup_to_failing_target_never_appears_complete() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "all", "--r", "3"]);
     dev.ok(&["put", "all", "k", "v", "--w", "3"]);
@@ -205,7 +205,7 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
 }
 
 #[test]
-fn damage_is_named_and_the_rest_is_restored() {
+fn corrupt_backup_reports_lost_keys_and_restores_intact_ones() {
     let dev = DevCluster::start();
     // Lines that compress badly, so that there are several blocks.
     let line = |n: u32| {
@@ -272,7 +272,7 @@ fn damage_is_named_and_the_rest_is_restored() {
 }
 
 #[test]
-fn an_interrupted_backup_is_continued() {
+fn interrupted_backup_resumes() {
     let dev = DevCluster::start();
     let value = dev.dir.path().join("value");
     for n in 0..40_u32 {
@@ -338,7 +338,7 @@ fn an_interrupted_backup_is_continued() {
 }
 
 #[test]
-fn siblings_of_more_than_8_mib_are_restored() {
+fn restore_handles_siblings_over_8_mib() {
     let dev = DevCluster::start();
     // Each request moves all siblings, which takes a busy machine longer than the default timeout.
     let long_timeout = "--timeout=60s";
@@ -359,7 +359,7 @@ fn siblings_of_more_than_8_mib_are_restored() {
 }
 
 #[test]
-fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
+fn import_accepts_leading_binary_key_and_very_long_line() {
     let dev = DevCluster::start();
     // JSON writes each of these zeros as six bytes.
     let zeros = json!({ "value": "\0".repeat(768 << 10) });
@@ -374,7 +374,7 @@ fn an_import_reads_an_export_with_a_binary_key_first_or_a_very_long_line() {
 }
 
 #[test]
-fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
+fn fencing_tokens_increase_across_restore() {
     let take = |dev: &DevCluster, lock: &str| {
         let taken = dev.ok(&["put", "locks", lock, "holder", "--if-absent"]);
         let version = taken.json["version"].as_u64().unwrap();
@@ -419,7 +419,7 @@ fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
 
 /// Merges can make a document larger than any write.
 #[test]
-fn a_document_larger_than_any_write_is_imported_and_restored() {
+fn oversized_document_can_be_imported_and_restored() {
     let dev = &DevCluster::start();
     let text = "x".repeat(3 << 20);
     let line = |value: serde_json::Value| {
@@ -437,7 +437,7 @@ fn a_document_larger_than_any_write_is_imported_and_restored() {
 }
 
 #[test]
-fn a_backup_fails_if_its_base_becomes_unreadable_and_is_right_when_resumed() {
+fn incremental_backup_fails_on_unreadable_base_and_resumes() {
     let dev = DevCluster::with_nodes(1);
     for line in [
         "bucket create last --feed 1h",

@@ -74,7 +74,7 @@ fn write_randomly(web: &HttpClient, rng: &mut Pcg64Mcg, mode: &str, key: u32) {
 }
 
 #[test]
-fn whatever_merges_produce_is_backed_up_and_restored() {
+fn randomly_merged_data_survives_backup_and_restore() {
     let dev = DevCluster::start();
     let rng = &mut Pcg64Mcg::seed_from_u64(1);
     create_buckets(&dev);
@@ -125,7 +125,7 @@ fn whatever_merges_produce_is_backed_up_and_restored() {
 }
 
 #[test]
-fn keys_beyond_the_limits_of_any_bucket_are_backed_up_and_restored() {
+fn keys_over_bucket_limits_survive_backup_and_restore() {
     let dev = DevCluster::with_nodes(1);
     create_buckets(&dev);
     let siblings: Vec<_> = (0..1_500)
@@ -183,7 +183,7 @@ fn overwrite_keys(dev: &DevCluster, rng: &mut Pcg64Mcg, share: f64) {
 }
 
 #[test]
-fn commands_that_are_killed_and_repeated_or_run_twice_at_once_claim_only_what_is_true() {
+fn killed_or_concurrent_backups_and_restores_stay_correct() {
     let dev = DevCluster::start();
     let rng = &mut Pcg64Mcg::seed_from_u64(2);
     let spawn = |line: &str| {

@@ -48,7 +48,7 @@ fn start_import(dev: &DevCluster, args: &[&str]) -> Child {
 }
 
 #[test]
-fn an_import_fails_if_its_file_changes() {
+fn import_fails_if_input_file_changes() {
     let dev = DevCluster::with_nodes(1);
     fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
     let child = start_import(&dev, &words("import default in --concurrency 1"));
@@ -61,7 +61,7 @@ fn an_import_fails_if_its_file_changes() {
 }
 
 #[test]
-fn a_killed_restore_checks_every_key_again() {
+fn killed_restore_rechecks_every_key() {
     let dev = DevCluster::start();
     let text = tsv_lines(8 * KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
@@ -115,7 +115,7 @@ fn with_full_disk(dev: &DevCluster, act: impl FnOnce()) {
 }
 
 #[test]
-fn an_import_goes_on_after_a_killed_node_and_a_full_disk() {
+fn import_resumes_after_node_kill_and_full_disk() {
     let dev = DevCluster::with_nodes(1);
     let text = tsv_lines(KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
@@ -130,7 +130,7 @@ fn an_import_goes_on_after_a_killed_node_and_a_full_disk() {
 }
 
 #[test]
-fn a_swap_changes_nothing_and_goes_on_after_kills_and_a_full_disk() {
+fn swap_import_stays_hidden_and_resumes_after_kill_and_full_disk() {
     let dev = DevCluster::with_nodes(1);
     let text = tsv_lines(KEYS);
     fs::write(dev.dir.path().join("in"), &text).unwrap();
@@ -147,7 +147,7 @@ fn a_swap_changes_nothing_and_goes_on_after_kills_and_a_full_disk() {
 }
 
 #[test]
-fn a_full_disk_deletes_a_cancelled_load_and_cancels_a_failed_one() {
+fn full_disk_frees_cancelled_bulk_load_and_cancels_failed_one() {
     let dev = DevCluster::with_nodes(1);
     fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
     let mut child = start_import(
@@ -173,7 +173,7 @@ fn a_full_disk_deletes_a_cancelled_load_and_cancels_a_failed_one() {
 }
 
 #[test]
-fn an_export_has_each_key_once_also_if_a_replica_is_behind() {
+fn export_lists_each_key_once_despite_stale_replica() {
     let dev = DevCluster::start();
     let text = tsv_lines(KEYS);
     let import = |text: &str| {
@@ -189,7 +189,7 @@ fn an_export_has_each_key_once_also_if_a_replica_is_behind() {
 }
 
 #[test]
-fn an_import_needs_less_memory_than_its_input() {
+fn import_memory_stays_below_input_size() {
     let dev = DevCluster::with_nodes(1);
     let mut import = dev.command(&words("import default - --format tsv"));
     let mut child = import

@@ -70,8 +70,8 @@ fn gap_count(dev: &DevCluster, number: usize) -> u64 {
     status["nodes"][number - 1]["gaps"].as_u64().unwrap()
 }
 
-on_each_engine!(compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down);
-fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down(engine: &str) {
+on_each_engine!(compact_frees_dropped_and_expired_data_and_reports_down_node);
+fn compact_frees_dropped_and_expired_data_and_reports_down_node(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     dev.ok(&["bucket", "create", "dropped"]);
     fill(&dev, "dropped");
@@ -95,8 +95,8 @@ fn compact_gives_back_dropped_and_expired_data_and_names_a_node_that_is_down(eng
     assert_eq!((partial.exit, done), (1, vec![true, true, false]));
 }
 
-on_each_engine!(damaged_blocks_are_rebuilt_once_the_other_replicas_are_up);
-fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
+on_each_engine!(corrupt_blocks_are_refetched_once_other_replicas_are_up);
+fn corrupt_blocks_are_refetched_once_other_replicas_are_up(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
@@ -139,8 +139,8 @@ fn damaged_blocks_are_rebuilt_once_the_other_replicas_are_up(engine: &str) {
     assert_eq!((gap_count(&dev, 1), gap_count(&dev, 2)), (0, 0));
 }
 
-on_each_engine!(a_single_node_with_a_full_disk_says_so_and_takes_deletes);
-fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
+on_each_engine!(full_disk_rejects_puts_but_accepts_deletes);
+fn full_disk_rejects_puts_but_accepts_deletes(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
     dev.ok(&["put", "locks", "k", "v"]);
@@ -153,8 +153,8 @@ fn a_single_node_with_a_full_disk_says_so_and_takes_deletes(engine: &str) {
     dev.ok(&["delete", "locks", "k", "--blind"]);
 }
 
-on_each_engine!(single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted);
-fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &str) {
+on_each_engine!(single_node_rejects_reads_of_lost_keys_until_accept_loss);
+fn single_node_rejects_reads_of_lost_keys_until_accept_loss(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     fill(&dev, "default");
     dev.ok(&["compact"]);
@@ -176,8 +176,8 @@ fn single_node_rejects_reads_of_lost_keys_until_the_loss_is_accepted(engine: &st
     });
 }
 
-on_each_engine!(a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt);
-fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
+on_each_engine!(truncated_wal_is_detected_and_rebuilt);
+fn truncated_wal_is_detected_and_rebuilt(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     let before = export(&dev, "default");
@@ -198,9 +198,9 @@ fn a_lost_end_of_the_write_ahead_log_is_detected_and_rebuilt(engine: &str) {
 
 on_each_engine!(
     #[ignore = "needs the right to create a user namespace"]
-    a_full_file_system_takes_deletes_and_recovers_without_a_restart
+    full_file_system_accepts_deletes_and_recovers_without_restart
 );
-fn a_full_file_system_takes_deletes_and_recovers_without_a_restart(engine: &str) {
+fn full_file_system_accepts_deletes_and_recovers_without_restart(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     dev.ok(&words("put default kept v"));
     dev.ok(&words("put default deleted v"));

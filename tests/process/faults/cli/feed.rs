@@ -25,7 +25,7 @@ fn fill(dev: &DevCluster, keys: usize) {
 }
 
 #[test]
-fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
+fn feed_prints_snapshot_and_resumes_from_cursor_file() {
     let dev = DevCluster::start();
     fill(&dev, 2_500);
     dev.fails(2, "invalid_argument", &words("feed default"));
@@ -66,7 +66,7 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
 }
 
 #[test]
-fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
+fn feed_fails_over_from_partitioned_node_and_needs_majority() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k value"));
@@ -84,7 +84,7 @@ fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
 }
 
 #[test]
-fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
+fn incremental_backup_uses_feed_instead_of_listing() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket set default --feed 1h"));
     fill(&dev, 500);
@@ -127,7 +127,7 @@ fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
 }
 
 #[test]
-fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
+fn lock_serializes_commands_and_stops_holder_on_lease_loss() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     dev.fails(2, "invalid_argument", &words("lock default job -- true"));

@@ -29,7 +29,7 @@ fn key_count(dev: &DevCluster, bucket: &str) -> usize {
 }
 
 #[tokio::test]
-async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
+async fn indexes_and_feeds_follow_swap_and_rollback() {
     let dev = DevCluster::start();
     let client = dev.client().await;
     let bucket = client.bucket("default");
@@ -78,7 +78,7 @@ async fn indexes_and_feeds_follow_a_swap_and_a_rollback() {
 }
 
 #[test]
-fn bad_input_changes_nothing_and_a_killed_load_can_be_repeated() {
+fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
     let dev = DevCluster::start();
     dev.ok(&words("put default old 1"));
     write_file(&dev, "bad", 3, "{\n");

@@ -78,7 +78,7 @@ fn kill_after(dev: &DevCluster, line: &str, delay: Duration) -> Vec<Value> {
 }
 
 #[test]
-fn a_killed_import_is_complete_when_repeated_after_changes() {
+fn killed_import_completes_when_rerun() {
     let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(1);
     for mode in ["siblings", "lww", "strong", "counter", "document"] {
@@ -108,7 +108,7 @@ fn a_killed_import_is_complete_when_repeated_after_changes() {
 }
 
 #[test]
-fn two_imports_at_once_store_the_file_once() {
+fn concurrent_imports_of_same_file_apply_once() {
     let dev = DevCluster::start();
     let mut wrong = Vec::new();
     for (bucket, mode) in [
@@ -146,7 +146,7 @@ fn two_imports_at_once_store_the_file_once() {
 }
 
 #[test]
-fn killed_exports_feeds_and_maintenance_commands_can_be_repeated_after_changes() {
+fn killed_export_feed_and_maintenance_commands_can_be_rerun() {
     let dev = DevCluster::start();
     let mut rng = Pcg64Mcg::seed_from_u64(2);
     dev.ok(&words("bucket set default --feed 1h --w 3"));
@@ -174,7 +174,7 @@ fn killed_exports_feeds_and_maintenance_commands_can_be_repeated_after_changes()
 }
 
 #[test]
-fn imports_of_different_counts_never_add_up_silently() {
+fn concurrent_counter_imports_never_add_up_silently() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create counts --mode counter"));
     let counts = [5, 7];
@@ -205,7 +205,7 @@ fn imports_of_different_counts_never_add_up_silently() {
 }
 
 #[test]
-fn a_killed_import_of_a_snapshot_is_complete_when_repeated_after_changes() {
+fn killed_rdb_import_completes_when_rerun() {
     let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(3);
     let snapshot = include_bytes!("../../../../node/redis/snapshots/valkey-9.1.rdb");
@@ -227,7 +227,7 @@ fn a_killed_import_of_a_snapshot_is_complete_when_repeated_after_changes() {
 }
 
 #[test]
-fn a_killed_delete_of_items_is_complete_when_repeated_after_changes() {
+fn killed_range_delete_completes_when_rerun() {
     let dev = DevCluster::with_nodes(1);
     let mut rng = Pcg64Mcg::seed_from_u64(4);
     dev.ok(&words("bucket create orders --sorted"));

@@ -12,7 +12,7 @@ fn under_lock(dev: &DevCluster, key: &str, script: &str) -> Command {
 }
 
 #[test]
-fn no_signal_lets_a_command_outlive_its_lock() {
+fn command_never_outlives_its_lock_under_any_signal() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     let holders = ["KILL", "STOP", "ILL", "watchdog"].map(|case| {

@@ -18,7 +18,7 @@ fn serve(dev: &DevCluster, number: u16, log: Stdio) -> Child {
 }
 
 #[test]
-fn a_log_that_cannot_be_written_costs_log_lines_only() {
+fn unwritable_log_does_not_block_node() {
     let dev = DevCluster::start();
     for number in 1..=3 {
         dev.node("stop", number);
@@ -51,7 +51,7 @@ fn a_log_that_cannot_be_written_costs_log_lines_only() {
 }
 
 #[test]
-fn a_low_limit_of_open_files_is_raised_or_named() {
+fn low_open_file_limit_is_raised_or_reported() {
     let dev = DevCluster::start();
     dev.node("stop", 1);
     let serve = |limit: &str| {
@@ -81,7 +81,7 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
 }
 
 #[test]
-fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
+fn missing_data_volume_does_not_bootstrap_new_cluster() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&["put", "default", "k", "v"]);
     dev.ok(&["dev", "stop"]);
@@ -120,7 +120,7 @@ fn a_cluster_whose_volumes_are_missing_is_not_founded_again() {
 }
 
 #[test]
-fn a_fresh_cluster_has_the_ports_of_the_old_one() {
+fn dev_fresh_reuses_previous_ports() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v"]);
     dev.ok(&["dev", "--fresh", "--detach"]);
@@ -130,7 +130,7 @@ fn a_fresh_cluster_has_the_ports_of_the_old_one() {
 }
 
 #[test]
-fn a_node_without_its_data_remembers_whom_to_ask() {
+fn wiped_node_rejoins_via_saved_member_addresses() {
     let dev = DevCluster::start();
     let config = dev.path("node2/node.toml");
     let record = dev.path("node2/node.joined");
@@ -148,7 +148,7 @@ fn a_node_without_its_data_remembers_whom_to_ask() {
 }
 
 #[test]
-fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
+fn moved_and_wiped_node_can_return_to_original_address() {
     let dev = DevCluster::start();
     let config = dev.path("node2/node.toml");
     let listed = fs::read_to_string(&config).unwrap();
@@ -167,7 +167,7 @@ fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
 }
 
 #[test]
-fn certificates_end_are_warned_of_and_renewed() {
+fn expiring_certificates_trigger_warning_and_can_be_renewed() {
     let dev = DevCluster::start();
     let row = || dev.ok(&["cluster", "status"]).json["nodes"][0].clone();
     let expires = |json: &Value| json["certificate_expires"].as_str().map(str::to_owned);
@@ -199,7 +199,7 @@ fn certificates_end_are_warned_of_and_renewed() {
 }
 
 #[test]
-fn a_node_that_has_left_is_not_missed() {
+fn status_omits_node_that_left_ring() {
     let dev = DevCluster::start();
     let names = || {
         let status = dev.ok(&["cluster", "status"]);
@@ -227,7 +227,7 @@ fn a_node_that_has_left_is_not_missed() {
 }
 
 #[test]
-fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
+fn forced_commit_lets_last_node_serve_and_others_rejoin() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.node("kill", 2);
@@ -263,7 +263,7 @@ fn one_node_goes_on_when_the_others_are_lost_and_they_may_come_back() {
 
 /// After the second change, no configuration names the node, and it still takes itself for a member.
 #[test]
-fn a_node_that_was_given_up_long_ago_can_join_again() {
+fn removed_node_can_rejoin_after_later_ring_changes() {
     let dev = DevCluster::with_nodes(4);
     dev.wait_until_settled();
     dev.ok(&["put", "default", "key", "v", "--w", "3"]);

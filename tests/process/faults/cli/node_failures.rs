@@ -9,7 +9,7 @@ use quorate_harness::{DevCluster, JsonRepl, spawn, wait_until};
 use serde_json::Value;
 
 #[test]
-fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
+fn import_survives_node_kill_and_keeps_last_line_per_key() {
     const KEYS: usize = 1_000;
     const ROUNDS: usize = 4;
     let dev = DevCluster::start();
@@ -62,7 +62,7 @@ fn an_import_outlives_a_node_and_the_last_line_of_a_key_stays() {
 }
 
 #[test]
-fn a_shell_notices_that_its_node_was_killed_and_came_back() {
+fn shell_reconnects_after_node_restart() {
     let dev = DevCluster::start();
     let pinned = ["--node", &dev.address(1), "--pin", "shell"];
     let mut shell = JsonRepl::start(&mut dev.command(&pinned));
@@ -94,7 +94,7 @@ fn a_shell_notices_that_its_node_was_killed_and_came_back() {
 }
 
 #[test]
-fn a_write_of_unknown_outcome_is_repeated_by_the_id_it_names() {
+fn unknown_outcome_write_is_retried_with_reported_op_id() {
     let dev = DevCluster::start();
     let pinned = ["--node", &dev.address(1), "--pin", "shell"];
     let mut shell = JsonRepl::start(&mut dev.command(&pinned));

@@ -43,7 +43,7 @@ fn transferred_bytes(dev: &DevCluster, number: u16) -> u64 {
 }
 
 #[test]
-fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
+fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     dev.ok(&["dev", "add"]);
@@ -74,7 +74,7 @@ fn a_change_that_waits_for_a_dead_node_names_only_that_and_ends_as_advised() {
 }
 
 #[test]
-fn a_plan_that_needs_force_says_to_stop_the_others_first() {
+fn forced_ring_plan_advises_stopping_other_nodes() {
     let dev = DevCluster::start();
     kill_and_wait(&dev, 2);
     kill_and_wait(&dev, 3);
@@ -86,7 +86,7 @@ fn a_plan_that_needs_force_says_to_stop_the_others_first() {
 }
 
 #[test]
-fn ring_wait_does_not_wait_for_a_node_that_has_left_and_is_off() {
+fn ring_wait_ignores_stopped_former_member() {
     let dev = DevCluster::start();
     dev.ok(&["ring", "stage", "leave", "n3"]);
     commit(&dev);

@@ -30,7 +30,7 @@ fn import_orders(dev: &DevCluster) {
 }
 
 #[test]
-fn a_collection_is_read_in_ranges_and_pages_and_deleted() {
+fn collection_supports_ranges_paging_and_range_delete() {
     let dev = DevCluster::start();
     import_orders(&dev);
     let all: Vec<_> = (0..1_250).map(|n| format!("{:04}", 2 * n)).collect();
@@ -77,7 +77,7 @@ fn a_collection_is_read_in_ranges_and_pages_and_deleted() {
 }
 
 #[test]
-fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
+fn index_stays_correct_after_ring_change_and_disk_loss() {
     let dev = DevCluster::start();
     import_orders(&dev);
     dev.ok(&words("put orders anna --sort broken {"));
@@ -116,7 +116,7 @@ fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
 }
 
 #[test]
-fn a_backup_restores_collections_indexes_and_counters() {
+fn backup_restores_collections_indexes_and_counters() {
     let dev = DevCluster::start();
     import_orders(&dev);
     for line in [

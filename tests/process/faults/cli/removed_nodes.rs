@@ -39,7 +39,7 @@ fn assert_locked_out(dev: &DevCluster) {
 }
 
 #[test]
-fn a_stolen_node_is_ended_and_its_name_is_used_again() {
+fn stolen_node_is_locked_out_and_its_name_can_be_reused() {
     let dev = DevCluster::start();
     dev.wait_until_settled();
     run_on_n1(&dev, "bucket create accounts --mode strong");
@@ -82,7 +82,7 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
 }
 
 #[test]
-fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
+fn removed_nodes_reject_writes_once_they_reach_member() {
     let dev = DevCluster::with_nodes(5);
     dev.wait_until_settled();
     dev.ok(&words("dev cut n4,n5"));
@@ -106,7 +106,7 @@ fn nodes_that_were_removed_together_take_no_writes_once_they_reach_a_member() {
 }
 
 #[test]
-fn a_majority_that_went_on_yields_to_a_forced_change() {
+fn partitioned_majority_yields_to_forced_ring_change() {
     let dev = DevCluster::with_nodes(3);
     dev.wait_until_settled();
     run_on_n1(&dev, "bucket create shared");

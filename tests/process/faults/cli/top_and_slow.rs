@@ -18,7 +18,7 @@ fn table_output(dev: &DevCluster, line: &str) -> String {
 }
 
 #[test]
-fn a_hot_key_and_a_paused_replica_are_found() {
+fn top_finds_hot_key_and_slow_finds_paused_replica() {
     let dev = DevCluster::with_nodes(4);
     dev.ok(&words("bucket create carts --sloppy false"));
     dev.ok(&["put", "carts", "large", &"x".repeat(50_000)]);

@@ -121,8 +121,8 @@ fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 const SALVAGE_COMMAND: &str = "salvage quorate-dev/node1/data/engine.refused-1 --restore --all";
 
-on_each_engine!(a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible);
-fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(engine: &str) {
+on_each_engine!(unopenable_store_is_rebuilt_and_corruption_stays_reported);
+fn unopenable_store_is_rebuilt_and_corruption_stays_reported(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.node("stop", 3);
@@ -150,8 +150,8 @@ fn a_store_is_rebuilt_when_its_peers_return_and_the_corruption_stays_visible(eng
     });
 }
 
-on_each_engine!(the_only_replica_is_kept_until_abandoned_and_can_then_be_salvaged);
-fn the_only_replica_is_kept_until_abandoned_and_can_then_be_salvaged(engine: &str) {
+on_each_engine!(only_replica_is_kept_until_abandoned_and_can_be_salvaged);
+fn only_replica_is_kept_until_abandoned_and_can_be_salvaged(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     dev.ok(&words("bucket create single --n 1 --r 1 --w 1"));
     fill(&dev, "single");
@@ -163,8 +163,8 @@ fn the_only_replica_is_kept_until_abandoned_and_can_then_be_salvaged(engine: &st
     assert_eq!(verify_and_count(&dev, "single"), KEYS);
 }
 
-on_each_engine!(a_store_can_be_abandoned_during_a_ring_change);
-fn a_store_can_be_abandoned_during_a_ring_change(engine: &str) {
+on_each_engine!(unopenable_store_can_be_abandoned_during_ring_change);
+fn unopenable_store_can_be_abandoned_during_ring_change(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     dev.ok(&["dev", "add"]);
@@ -177,8 +177,8 @@ fn a_store_can_be_abandoned_during_a_ring_change(engine: &str) {
     assert_eq!(verify_and_count(&dev, "default"), KEYS);
 }
 
-on_each_engine!(a_single_node_salvages_every_mode_into_a_new_cluster);
-fn a_single_node_salvages_every_mode_into_a_new_cluster(engine: &str) {
+on_each_engine!(salvage_restores_every_mode_into_new_single_node_cluster);
+fn salvage_restores_every_mode_into_new_single_node_cluster(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     let modes = ["siblings", "lww", "strong", "document", "counter"];
     let value = |mode| if mode == "counter" { "5" } else { r#"{"a":1}"# };
@@ -284,8 +284,8 @@ fn inject(dir: &Path, pattern: &str, fault: FileFault) {
     fs::write(path, bytes).unwrap();
 }
 
-on_each_engine!(salvage_reads_the_rest_of_a_corrupt_directory_without_changing_it);
-fn salvage_reads_the_rest_of_a_corrupt_directory_without_changing_it(engine: &str) {
+on_each_engine!(salvage_reads_intact_records_without_changing_directory);
+fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
     use FileFault::{Empty, FlippedBits, Missing, Truncated};
     let dev = DevCluster::with_engine(1, engine);
     fill(&dev, "default");

@@ -46,7 +46,7 @@ async fn write_on_all(client: &Client, what: &str) {
 }
 
 #[test]
-fn a_member_that_comes_back_at_another_port_is_found_by_nodes_and_clients() {
+fn member_on_new_port_is_found_by_nodes_and_clients() {
     let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     // This client learned the ring while n2 was at its old address.

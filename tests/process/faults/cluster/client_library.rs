@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 const HOUR: Duration = Duration::from_hours(1);
 
 #[tokio::test]
-async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
+async fn ten_thousand_concurrent_puts_wake_their_waiters() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create burst --n 1 --r 1 --w 1"));
     // With the default timeout, the test would depend on the speed of the machine.
@@ -34,7 +34,7 @@ async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
 }
 
 #[tokio::test]
-async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one() {
+async fn lock_renews_while_caller_blocks_and_is_released_on_cancel() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create locks --mode strong"));
     let client = dev.client().await;
@@ -71,7 +71,7 @@ async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one()
 }
 
 #[tokio::test]
-async fn the_keys_of_a_batch_share_messages_and_syncs_and_keep_their_outcomes() {
+async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
     const KEYS: usize = 1_000;
     let dev = DevCluster::start();
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(1));

@@ -74,7 +74,7 @@ async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn increments_with_retries_give_the_acknowledged_sum() {
+async fn retried_increments_count_once_under_kills_and_partitions() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "likes", "--mode", "counter"]);
     dev.wait_until_settled();

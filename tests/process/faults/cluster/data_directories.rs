@@ -49,7 +49,7 @@ pub(super) fn data_dir(dev: &DevCluster, number: u16) -> PathBuf {
 }
 
 #[test]
-fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
+fn wiped_node_is_rebuilt_without_stale_reads() {
     let dev = DevCluster::start();
     dev.wait_until_settled();
     for number in 0..50 {
@@ -82,7 +82,7 @@ fn a_node_whose_data_was_wiped_is_rebuilt_and_misses_nothing_meanwhile() {
 }
 
 #[test]
-fn a_directory_that_is_put_back_gets_a_new_name_and_loses_nothing() {
+fn rolled_back_data_dir_gets_new_id_without_data_loss() {
     let dev = DevCluster::start();
     let first = put(&dev, "k", "first");
     dev.wait_until_settled();
@@ -117,7 +117,7 @@ fn a_directory_that_is_put_back_gets_a_new_name_and_loses_nothing() {
 }
 
 #[test]
-fn a_node_on_a_copy_of_another_ones_directory_is_nobody_until_it_is_rebuilt() {
+fn cloned_data_dir_gets_new_id_and_is_rebuilt() {
     let dev = DevCluster::start();
     put(&dev, "k", "one");
     dev.wait_until_settled();

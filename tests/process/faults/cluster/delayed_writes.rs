@@ -25,7 +25,7 @@ async fn put_and_delete(gateway: &Client, bucket: &str, key: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_deleted_stays_deleted_when_a_node_wakes_up_that_was_to_write_it() {
+async fn delayed_write_on_resumed_node_does_not_undo_delete() {
     let dev = DevCluster::with_nodes(5);
     for (bucket, mode) in [("latest", "lww"), ("beside", "siblings")] {
         let options = ["--mode", mode, "--sloppy", "false"];

@@ -7,7 +7,7 @@ use quorate_harness::{DevCluster, cli_output::export, words, checked_writers::wi
 use super::data_directories::{data_dir, data_dir_id, wait_until_rebuilt};
 
 #[test]
-fn a_cluster_switches_engines_by_rebuilding_one_node_at_a_time_under_load() {
+fn rolling_rebuild_switches_engines_under_load() {
     let dev = DevCluster::with_engine(3, "fjall");
     // No client writes these keys again, so only the rebuilds can carry them over.
     let mut lines = String::new();

@@ -15,7 +15,7 @@ fn run(dev: &DevCluster, name: &str, arguments: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn the_examples_work() {
+fn client_examples_print_expected_output() {
     let dev = DevCluster::start();
     dev.retry(&["bucket", "create", "carts", "--mode", "document"]);
     assert_eq!(

@@ -58,7 +58,7 @@ impl Sink for TableSink<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
+async fn feed_mirror_converges_after_kills_disk_loss_and_resync() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create rows --feed 1h"));
     let client = dev.client().await;

@@ -200,7 +200,7 @@ async fn strong_keys_are_linearizable_under_kills_and_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_checker_rejects_a_stale_read_from_an_isolated_replica() {
+async fn linearizability_checker_detects_stale_read() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", BUCKET, "--mode", "lww", "--r", "1"]);
     let register = Register::new("k");

@@ -74,7 +74,7 @@ fn wait_until_rejoined(dev: &DevCluster, number: u16) {
 }
 
 #[test]
-fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowledged() {
+fn rebootstrapped_node_rejoins_once_confirmed_and_quarantines_writes() {
     let dev = grown_from_one_node();
     let before = data_dir_id(&dev, "n1");
     bootstrap_again(&dev, &[1]);
@@ -102,7 +102,7 @@ fn a_replaced_founder_rejoins_once_confirmed_and_quarantines_what_it_has_acknowl
 }
 
 #[test]
-fn a_kept_cluster_only_warns_of_further_claims() {
+fn keep_cluster_flag_only_warns_about_second_cluster() {
     let dev = grown_from_one_node();
     bootstrap_again(&dev, &[1]);
     dev.node("start", 2);
@@ -120,7 +120,7 @@ fn a_kept_cluster_only_warns_of_further_claims() {
 }
 
 #[test]
-fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
+fn rebootstrapped_node_rejoins_automatically_only_if_recent() {
     let dev = DevCluster::start();
     dev.retry(&words("put default old tea --w 3"));
     dev.wait_until_settled();
@@ -137,7 +137,7 @@ fn another_founder_makes_only_a_young_node_rejoin_unconfirmed() {
 }
 
 #[test]
-fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeover() {
+fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
     let dev = DevCluster::start();
     put(&dev, "k", "tea");
     dev.wait_until_settled();
@@ -190,7 +190,7 @@ fn a_clone_stops_while_the_original_runs_and_the_original_returns_after_a_takeov
 
 /// Follows "Restore all nodes from volume snapshots" in `node/docs/how-to/recover.md`.
 #[test]
-fn all_nodes_are_restored_from_snapshots_taken_seconds_apart() {
+fn cluster_restores_from_snapshots_taken_seconds_apart() {
     let dev = DevCluster::with_nodes(4);
     let run = |line: &str| dev.ok(&words(line));
     run("bucket create locks --mode strong");

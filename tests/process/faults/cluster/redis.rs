@@ -71,7 +71,7 @@ fn run_client(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicB
 }
 
 #[test]
-fn what_redis_clients_are_told_has_happened_once() {
+fn acked_redis_commands_apply_exactly_once_under_faults() {
     let dev = DevCluster::with_nodes(3);
     let token = dev.token();
     let addresses: Vec<_> = (1..=3).map(|number| dev.ports.redis(number)).collect();
@@ -137,7 +137,7 @@ fn what_redis_clients_are_told_has_happened_once() {
 }
 
 #[test]
-fn half_a_command_cannot_fill_the_memory_of_a_node() {
+fn incomplete_command_cannot_exhaust_memory() {
     const WORDS: usize = 400;
     let dev = DevCluster::with_nodes(1);
     let value = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
@@ -155,7 +155,7 @@ fn half_a_command_cannot_fill_the_memory_of_a_node() {
 }
 
 #[test]
-fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
+fn unread_replies_cannot_exhaust_memory() {
     const CLIENTS: usize = 8;
     let dev = DevCluster::with_nodes(1);
     let mut other = RedisClient::open(&dev, 1);
@@ -176,7 +176,7 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
 }
 
 #[test]
-fn the_most_expensive_pattern_completes_beside_other_commands() {
+fn worst_case_glob_pattern_does_not_block_other_commands() {
     let dev = DevCluster::with_nodes(1);
     let open = || RedisClient::open(&dev, 1);
     let mut slow = open();

@@ -43,7 +43,7 @@ fn assert_error(redis: &mut RedisClient, words: &[&str], why: &str) {
 }
 
 #[test]
-fn a_user_keeps_little_and_its_work_ends() {
+fn redis_memory_and_script_time_are_bounded_per_user() {
     let dev = DevCluster::with_nodes(1);
     let other = &mut RedisClient::open_ready(&dev, 1);
     let token = token(&dev, "rude");

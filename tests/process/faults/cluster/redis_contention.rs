@@ -12,7 +12,7 @@ use quorate_harness::{
 use serde_json::json;
 
 #[test]
-fn a_subscriber_that_never_reads_is_disconnected_and_others_miss_nothing() {
+fn stalled_subscriber_is_disconnected_without_affecting_others() {
     let dev = DevCluster::with_nodes(3);
     let mut publisher = publisher(&dev);
     let [mut stuck, mut reader, mut watcher] = [(); 3].map(|()| RedisClient::open_ready(&dev, 2));
@@ -31,7 +31,7 @@ fn a_subscriber_that_never_reads_is_disconnected_and_others_miss_nothing() {
 }
 
 #[test]
-fn writers_of_one_list_make_progress_on_all_nodes() {
+fn contending_list_writers_make_progress_on_all_nodes() {
     /// The pushes that every node must reach. The others go on pushing until then.
     const PUSHES_PER_NODE: usize = 100;
     let dev = DevCluster::with_nodes(3);

@@ -45,7 +45,7 @@ fn wait_for_slots(dev: &DevCluster, asked: u16, serving: &[u16]) -> Value {
 }
 
 #[test]
-fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
+fn cluster_slots_and_sentinels_follow_node_kill_and_restart() {
     let dev = DevCluster::start();
     let slots = wait_for_slots(&dev, 1, &[1, 2, 3]);
     assert_eq!(wait_for_slots(&dev, 2, &[1, 2, 3]), slots);
@@ -73,7 +73,7 @@ fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
 }
 
 #[test]
-fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
+fn drained_node_closes_redis_port_until_undrained() {
     let dev = DevCluster::start();
     wait_for_slots(&dev, 1, &[1, 2, 3]);
     let pooled = RedisClient::open(&dev, 2);
@@ -91,7 +91,7 @@ fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
 }
 
 #[test]
-fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
+fn node_without_quorum_rejects_only_databases_it_cannot_serve() {
     let dev = DevCluster::start();
     retry(&dev, 3, "SET k v");
     wait_for_slots(&dev, 1, &[1, 2, 3]);
@@ -150,7 +150,7 @@ fn info_counts_clients_and_commands() {
 }
 
 #[test]
-fn a_node_that_is_not_ready_still_selects_a_database() {
+fn select_succeeds_while_node_is_starting() {
     let dev = DevCluster::start();
     (2..=3).for_each(|number| dev.node("kill", number));
     // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.

@@ -10,7 +10,7 @@ use quorate_harness::{
 use serde_json::json;
 
 #[test]
-fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
+fn sorted_buckets_serve_large_sets_hashes_and_counters() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create redis-1 --sorted"));
     dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
@@ -50,7 +50,7 @@ fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
 }
 
 #[test]
-fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
+fn scan_returns_each_key_once_with_cursors_below_2_pow_53() {
     let dev = DevCluster::shared();
     dev.retry(&words("bucket create redis-4 --sorted --mode strong"));
     let mut redis = RedisClient::open(&dev, 1);

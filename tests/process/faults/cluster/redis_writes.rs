@@ -210,7 +210,7 @@ impl Database {
 }
 
 #[test]
-fn every_write_keeps_its_promise_or_is_refused_in_every_kind_of_bucket() {
+fn write_commands_apply_or_are_rejected_in_every_bucket_mode() {
     let dev = DevCluster::with_nodes(1);
     let rows = || CASES.trim().lines();
 

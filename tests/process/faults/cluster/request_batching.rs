@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const KEYS: u32 = 1_000;
 
 #[test]
-fn many_keys_take_fewer_messages_than_keys() {
+fn multi_key_requests_send_fewer_messages_than_keys() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     let mut redis = RedisClient::open_ready(&dev, 1);
@@ -46,7 +46,7 @@ fn many_keys_take_fewer_messages_than_keys() {
 }
 
 #[test]
-fn requests_of_separate_connections_share_messages() {
+fn requests_on_separate_connections_share_peer_messages() {
     const PAIRS: u32 = 100;
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
@@ -80,7 +80,7 @@ fn requests_of_separate_connections_share_messages() {
 }
 
 #[test]
-fn many_keys_wait_for_memory_longer_than_a_single_one() {
+fn multi_key_command_waits_longer_for_memory_than_single_read() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create redis-1 --sorted"));
     let web = HttpClient::new(&dev, 1);

@@ -32,7 +32,7 @@ fn ring_epoch_and_state(dev: &DevCluster, node: u16) -> Option<(u64, String)> {
 /// they have agreed, the others continue the change as far as they can, or abort it on request. When
 /// the node returns, all nodes must have the same ring.
 #[test]
-fn a_change_outlives_the_node_that_was_asked_for_it() {
+fn ring_change_survives_kill_of_its_coordinator() {
     let dev = DevCluster::with_nodes(4);
     let others = [2, 3, 4];
     with_writers(&dev, |progress| {

@@ -77,7 +77,7 @@ fn on_each_node_under_load(work: impl Fn(&DevCluster, u16)) {
 }
 
 #[test]
-fn each_node_is_restarted_in_turn_by_sigterm_and_no_client_sees_an_error() {
+fn rolling_restart_causes_no_client_errors() {
     on_each_node_under_load(|dev, number| {
         dev.node("stop", number);
         sleep_during_fault();
@@ -86,7 +86,7 @@ fn each_node_is_restarted_in_turn_by_sigterm_and_no_client_sees_an_error() {
 }
 
 #[test]
-fn each_node_is_drained_and_let_back_and_no_client_sees_an_error() {
+fn rolling_drain_causes_no_client_errors() {
     on_each_node_under_load(|dev, number| {
         let name = format!("n{number}");
         let status = || dev.ok(&["cluster", "status"]).json.to_string();

@@ -20,7 +20,7 @@ fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
+fn rolled_back_data_is_quarantined_until_salvaged() {
     let dev = DevCluster::start();
     for key in ["k", "l", "m"] {
         put(&dev, key, "first");
@@ -84,7 +84,7 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
 }
 
 #[test]
-fn what_nobody_else_knows_is_restored_with_everything() {
+fn salvage_restore_all_recovers_unreplicated_writes() {
     let dev = DevCluster::start();
     put(&dev, "known", "to all");
     dev.ok(&words("bucket create users --mode document"));
@@ -137,7 +137,7 @@ fn quarantine_unreplicated_writes(dev: &DevCluster) {
 }
 
 #[test]
-fn a_killed_salvage_is_repeated_without_duplicates_or_undoing_a_delete() {
+fn rerun_of_killed_salvage_neither_duplicates_nor_undeletes() {
     let dev = DevCluster::start();
     put(&dev, "known", "to all");
     dev.wait_until_settled();

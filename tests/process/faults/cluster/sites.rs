@@ -53,7 +53,7 @@ fn assert_invalid(dev: &DevCluster, line: &str, message: &str) {
 }
 
 #[test]
-fn each_site_works_alone_and_they_become_equal_afterwards() {
+fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
     let dev = start("--sites eu=3,us=3 --delay 10ms");
     for bucket in [
         "likes --mode counter",
@@ -158,7 +158,7 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
 }
 
 #[test]
-fn a_bucket_stays_in_the_sites_of_its_placement() {
+fn bucket_data_stays_in_sites_of_its_placement() {
     const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
     // The compression of RocksDB would hide the marker.
     let dev = start("--sites eu=3,us=2 --engine fjall");
@@ -216,7 +216,7 @@ fn a_bucket_stays_in_the_sites_of_its_placement() {
 }
 
 #[test]
-fn a_site_is_added_and_removed_under_load() {
+fn site_is_added_and_removed_under_load() {
     let dev = start("--sites eu=3");
     with_writers(&dev, |progress| {
         for _ in 0..3 {
@@ -241,7 +241,7 @@ fn a_site_is_added_and_removed_under_load() {
 }
 
 #[test]
-fn n_grows_and_shrinks_under_load() {
+fn replication_factor_grows_and_shrinks_under_load() {
     let dev = start("--nodes 5");
     with_writers(&dev, |progress| {
         for (n, majority) in [(5, 3), (3, 2)] {
@@ -272,7 +272,7 @@ fn n_grows_and_shrinks_under_load() {
 }
 
 #[test]
-fn bad_input_is_refused_and_nothing_moves() {
+fn invalid_site_options_are_rejected_without_ring_change() {
     let dev = start("--sites eu=2,us=1");
     let before = dev.ok(&words("ring show")).json["partitions"].clone();
     for (counts, message) in [

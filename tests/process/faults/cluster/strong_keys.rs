@@ -90,7 +90,7 @@ async fn append_by_cas(client: &Client, word: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
+async fn strong_increments_and_cas_are_linearizable_under_faults() {
     let dev = DevCluster::with_nodes(3);
     dev.ok(&["bucket", "create", "agreed", "--mode", "strong"]);
     let stop = Arc::new(AtomicBool::new(false));

@@ -23,7 +23,7 @@ fn start_endless_put(web: &HttpClient, number: usize, length: &str) -> TcpStream
 }
 
 #[test]
-fn unfinished_uploads_hold_up_nobody() {
+fn unfinished_uploads_do_not_block_other_clients() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let many = |count: usize, length: &str| -> Vec<TcpStream> {
@@ -51,7 +51,7 @@ fn unfinished_uploads_hold_up_nobody() {
 }
 
 #[test]
-fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
+fn write_is_not_executed_if_client_already_disconnected() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
@@ -95,7 +95,7 @@ fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
 }
 
 #[test]
-fn a_read_whose_client_leaves_is_cancelled_and_no_failure() {
+fn abandoned_read_counts_as_cancelled_not_failed() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     for number in [2, 3] {

@@ -87,7 +87,7 @@ pub(super) fn wait_for_waiters(web: &HttpClient, count: usize) {
 }
 
 #[test]
-fn ten_thousand_connections_wait_and_wake_at_once() {
+fn ten_thousand_long_polls_wake_together() {
     let count = 10_000;
     assert!(
         raise_fd_limit() >= 20_000,
@@ -127,7 +127,7 @@ fn ten_thousand_connections_wait_and_wake_at_once() {
 }
 
 #[test]
-fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
+fn excess_waiter_is_rejected_and_shutdown_responds_to_others() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let path = "/kv/default/never?wait=10m";
@@ -160,7 +160,7 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
 }
 
 #[test]
-fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
+fn idle_connection_is_evicted_and_racing_request_is_rejected() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let mut oldest = KeepAlive::send_get(&web, "/v1/nodes", &[]);

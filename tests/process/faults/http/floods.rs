@@ -33,7 +33,7 @@ fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
 }
 
 #[test]
-fn unauthenticated_clients_give_way_and_are_closed_in_the_end() {
+fn unauthenticated_flood_is_evicted_and_times_out() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let probe = web.without_token().request_head("GET", "/health/live", &[], None);
@@ -61,7 +61,7 @@ fn unauthenticated_clients_give_way_and_are_closed_in_the_end() {
 }
 
 #[test]
-fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
+fn one_user_cannot_monopolize_connections_waiters_or_streams() {
     let dev = start_with_low_fd_limit();
     let victim = HttpClient::new(&dev, 1);
     let attacker = attacker(&dev);
@@ -110,7 +110,7 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
 }
 
 #[test]
-fn slow_senders_and_readers_hold_up_only_their_own_user() {
+fn slow_senders_and_readers_block_only_their_own_user() {
     let dev = start_with_low_fd_limit();
     let victim = HttpClient::new(&dev, 1);
     let attacker = attacker(&dev);

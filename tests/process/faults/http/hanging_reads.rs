@@ -49,7 +49,7 @@ fn break_disk(dev: &DevCluster, fault: &str, read: impl Fn() -> bool) {
 }
 
 #[test]
-fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stops() {
+fn hanging_disk_fails_readiness_but_node_still_serves_and_stops() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
     let http = HttpClient::new(&dev, 1);
@@ -94,9 +94,9 @@ fn a_node_whose_reads_hang_fails_its_health_checks_but_answers_requests_and_stop
     assert_eq!(values, ["new", "old"]);
 }
 
-on_each_engine!(a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged);
+on_each_engine!(transient_read_error_is_retried_and_not_counted_as_corruption);
 /// Recovery would replace a record that counts as damaged, and other replicas may have older copies.
-fn a_read_that_fails_for_a_while_is_repeated_and_its_record_does_not_count_as_damaged(
+fn transient_read_error_is_retried_and_not_counted_as_corruption(
     engine: &str,
 ) {
     let dev = DevCluster::with_engine(1, engine);

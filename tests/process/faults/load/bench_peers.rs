@@ -29,7 +29,7 @@ fn assert_cleaned_up(dev: &DevCluster) {
 }
 
 #[test]
-fn every_interface_gets_a_row_for_puts_and_for_gets() {
+fn bench_peers_reports_puts_and_gets_for_every_interface() {
     let dev = DevCluster::unstarted();
     let output = bench_peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s")
         .output()
@@ -58,7 +58,7 @@ fn every_interface_gets_a_row_for_puts_and_for_gets() {
 }
 
 #[test]
-fn an_interrupt_stops_the_servers_and_deletes_their_data() {
+fn bench_peers_stops_servers_and_deletes_data_on_sigint() {
     let dev = DevCluster::unstarted();
     let mut command = bench_peers(&dev, "--without etcd,valkey --duration 1h");
     let mut child = command
@@ -80,7 +80,7 @@ fn an_interrupt_stops_the_servers_and_deletes_their_data() {
 }
 
 #[test]
-fn a_missing_program_and_a_taken_port_are_named() {
+fn bench_peers_reports_missing_program_and_busy_port() {
     let dev = DevCluster::unstarted();
     let _taken = TcpListener::bind(dev.ports.http(2)).unwrap();
     for (line, advice) in [

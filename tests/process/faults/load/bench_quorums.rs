@@ -31,7 +31,7 @@ fn wait_until_bucket_is_dropped(dev: &DevCluster) {
 }
 
 #[test]
-fn an_injected_delay_is_found_unless_the_quorums_overlap() {
+fn replication_delay_causes_stale_reads_unless_quorums_overlap() {
     let dev = DevCluster::unstarted();
     let up = dev
         .dev_command(&words("--detach --nodes 2 --zones 2 --delay 150ms"))
@@ -57,7 +57,7 @@ fn an_injected_delay_is_found_unless_the_quorums_overlap() {
 }
 
 #[test]
-fn a_killed_node_fails_the_quorums_that_need_it() {
+fn killed_node_fails_only_quorums_that_need_it() {
     let dev = DevCluster::start();
     wait_until("quorums of three have failed", || {
         let rows = measure(&dev, &["--fault", "kill n2 @0s"])?;
@@ -77,7 +77,7 @@ fn a_killed_node_fails_the_quorums_that_need_it() {
 
 /// The first node of the profile never learns of the scratch bucket.
 #[test]
-fn the_bucket_is_dropped_although_a_node_is_cut_off() {
+fn scratch_bucket_is_dropped_despite_partitioned_node() {
     let dev = DevCluster::start();
     dev.retry(&words("dev cut n1"));
     let name = wait_until("the majority has created and dropped a bucket", || {
@@ -94,7 +94,7 @@ fn the_bucket_is_dropped_although_a_node_is_cut_off() {
 }
 
 #[test]
-fn a_signal_reverts_the_faults_and_drops_the_bucket() {
+fn signal_reverts_faults_and_drops_scratch_bucket() {
     let dev = DevCluster::with_nodes(1);
     for name in ["INT", "TERM"] {
         let child = wait_until("the measurement has killed the node", || {
@@ -122,7 +122,7 @@ fn a_signal_reverts_the_faults_and_drops_the_bucket() {
 }
 
 #[test]
-fn a_user_who_may_not_create_buckets_is_told_so() {
+fn bench_quorums_reports_missing_admin_role() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words(
         "tls client --ca quorate-dev/ca --role write --out app",

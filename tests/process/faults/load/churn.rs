@@ -100,7 +100,7 @@ fn assert_converged(dev: &DevCluster) {
 }
 
 #[test]
-fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
+fn membership_churn_under_load_causes_no_errors_or_data_loss() {
     let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
@@ -125,7 +125,7 @@ fn members_that_join_and_leave_under_load_fail_no_request_and_lose_nothing() {
 }
 
 #[test]
-fn members_that_are_killed_while_they_join_and_leave_lose_nothing() {
+fn kills_during_membership_churn_lose_no_writes() {
     let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {

@@ -23,7 +23,7 @@ fn set_memory(dev: &DevCluster, number: u16, value: &str) {
 }
 
 #[tokio::test]
-async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
+async fn large_value_burst_stays_within_memory_budget() {
     const KEYS: usize = 20;
     let dev = DevCluster::start();
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
@@ -138,7 +138,7 @@ fn redis_set(bytes: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
+async fn slow_sender_leaves_memory_for_other_connections() {
     let dev = smallest_node();
     let mut frame = BytesMut::new();
     put("slow", 4_000_000).append_to(&mut frame, 9).unwrap();
@@ -175,7 +175,7 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
 }
 
 #[tokio::test]
-async fn a_connection_that_does_not_read_leaves_memory_for_others() {
+async fn stalled_reader_leaves_memory_for_other_connections() {
     let dev = smallest_node();
     let client = dev.client().await;
     let stored = client.put("default", "large", vec![7; 1_000_000]);
@@ -200,7 +200,7 @@ async fn a_connection_that_does_not_read_leaves_memory_for_others() {
 }
 
 #[test]
-fn a_node_does_not_start_with_an_impossible_budget() {
+fn invalid_memory_budget_fails_startup() {
     let dev = DevCluster::with_nodes(1);
     dev.node("stop", 1);
     let config = dev.path("node1/node.toml");

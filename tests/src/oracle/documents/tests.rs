@@ -61,7 +61,7 @@ fn rejects(document: &DocumentHistory, shown: Value, conflicts: &[(&str, usize)]
 }
 
 #[test]
-fn changes_of_different_fields_all_survive() {
+fn concurrent_patches_to_different_fields_must_all_survive() {
     let document = concurrent_patches(&[json!({"b": {"x": 0}}), json!({"b": {"y": 1}})]);
     accepts(&document, json!({"b": {"x": 0, "y": 1}}), &[]);
     rejects(&document, json!({"b": {"y": 1}}), &[], "/b/x = 0 is lost");
@@ -74,7 +74,7 @@ fn changes_of_different_fields_all_survive() {
 }
 
 #[test]
-fn a_later_patch_wins_without_a_conflict_also_against_a_retry() {
+fn later_patch_must_win_over_retry_without_conflict() {
     let mut document = sequential_patches(&[json!({"a": 0}), json!({"a": 1})]);
     document.writes[0].applied.push(50);
     accepts(&document, json!({"a": 1}), &[]);
@@ -83,7 +83,7 @@ fn a_later_patch_wins_without_a_conflict_also_against_a_retry() {
 }
 
 #[test]
-fn two_retries_must_not_replace_each_other() {
+fn retried_patches_must_not_erase_each_other() {
     let mut document = concurrent_patches(&[json!({"a": 0}), json!({"a": 1})]);
     document.writes[0].applied.push(50);
     accepts(&document, json!({"a": 0}), &[]);
@@ -94,7 +94,7 @@ fn two_retries_must_not_replace_each_other() {
 }
 
 #[test]
-fn an_unanswered_patch_shows_whole_or_not_at_all() {
+fn unacknowledged_patch_must_be_atomic() {
     let mut document = sequential_patches(&[json!({"c": 0}), json!({"a": 1, "b": 1, "c": null})]);
     document.writes[1].quorum_ack = TimedQuorum::default();
     accepts(&document, json!({"c": 0}), &[]);
@@ -106,7 +106,7 @@ fn an_unanswered_patch_shows_whole_or_not_at_all() {
 }
 
 #[test]
-fn one_patch_wins_all_fields_and_an_object_keeps_a_scalar_as_a_conflict() {
+fn conflicts_must_have_one_winner_and_keep_losing_scalar() {
     let document = concurrent_patches(&[json!({"a": 0, "b": 0}), json!({"a": 1, "b": 1})]);
     accepts(&document, json!({"a": 0, "b": 0}), &[("/a", 1), ("/b", 1)]);
     rejects(
@@ -121,7 +121,7 @@ fn one_patch_wins_all_fields_and_an_object_keeps_a_scalar_as_a_conflict() {
 }
 
 #[test]
-fn a_delete_takes_exactly_what_its_context_has_seen() {
+fn delete_must_remove_exactly_fields_in_its_context() {
     let mut document = sequential_patches(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
     let read = document.check(fields(json!({"a": 0, "c": {}}), &[]), ReadInfo::default());
     document.writes[2].context = Some(Rc::new(read.unwrap()));
@@ -132,7 +132,7 @@ fn a_delete_takes_exactly_what_its_context_has_seen() {
 }
 
 #[test]
-fn a_document_lives_until_its_ttl_ends_and_no_longer() {
+fn document_must_be_visible_only_until_ttl_expires() {
     let mut document = sequential_patches(&[json!({"a": 0})]);
     document.ttl = Some(2 * CLOCK_ERROR);
     document.check(Fields::default(), READER).unwrap_err();
@@ -149,7 +149,7 @@ fn a_document_lives_until_its_ttl_ends_and_no_longer() {
 }
 
 #[test]
-fn a_write_after_an_expiry_is_owed_again() {
+fn write_after_expiry_must_be_visible() {
     let mut document = sequential_patches(&[json!({"a": 0}), json!({"b": 1})]);
     let at = 4 * CLOCK_ERROR;
     document.ttl = Some(2 * CLOCK_ERROR);

@@ -16,14 +16,14 @@ pub(crate) fn ring_for(replicas_max: u8) -> Ring {
 }
 
 #[test]
-fn the_default_bucket_exists_from_the_start_and_stays() {
+fn default_bucket_always_exists() {
     let mut catalogue = Catalogue::initial(5);
     assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
     assert!(catalogue.drop_bucket(DEFAULT_BUCKET).is_err());
 }
 
 #[test]
-fn the_mode_is_chosen_at_creation_and_stays() {
+fn bucket_mode_is_fixed_at_creation() {
     let mut catalogue = Catalogue::initial(5);
     assert!(!catalogue.needs_timestamps());
     let mode = |mode| BucketOptions {
@@ -45,7 +45,7 @@ fn the_mode_is_chosen_at_creation_and_stays() {
 }
 
 #[test]
-fn a_name_created_again_means_other_keys() {
+fn recreated_bucket_gets_new_id() {
     let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions::default();
     catalogue.create(A, "b", &options, &ring_for(5)).unwrap();
@@ -62,7 +62,7 @@ fn a_name_created_again_means_other_keys() {
 }
 
 #[test]
-fn buckets_that_are_made_and_dropped_leave_nothing() {
+fn dropped_buckets_do_not_grow_catalogue() {
     let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions::default();
     let mut away = None;
@@ -86,7 +86,7 @@ fn buckets_that_are_made_and_dropped_leave_nothing() {
 }
 
 #[test]
-fn as_many_buckets_as_may_be_fit_into_a_configuration() {
+fn maximum_bucket_count_fits_in_config() {
     let mut catalogue = Catalogue::initial(5);
     for at in 1..BUCKETS_MAX {
         let name = format!("{at:0>64}");
@@ -102,7 +102,7 @@ fn as_many_buckets_as_may_be_fit_into_a_configuration() {
 }
 
 #[test]
-fn bytes_come_back_and_damage_is_refused() {
+fn catalogue_round_trips_and_rejects_truncation() {
     let mut catalogue = Catalogue::initial(5);
     catalogue
         .create(A, "b", &BucketOptions::default(), &ring_for(5))
@@ -114,7 +114,7 @@ fn bytes_come_back_and_damage_is_refused() {
 }
 
 #[test]
-fn quorums_out_of_range_are_refused() {
+fn out_of_range_quorums_are_rejected() {
     let mut catalogue = Catalogue::initial(5);
     let options = BucketOptions {
         r: Some(4),
@@ -146,7 +146,7 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 }
 
 #[test]
-fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
+fn recreated_bucket_exceeds_old_version_floor_despite_clock_rewind() {
     let mut catalogue = Catalogue::initial(3);
     catalogue.advance_history(RingEpoch::new(3), 5_000);
     assert_eq!(
@@ -164,7 +164,7 @@ fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
 }
 
 #[test]
-fn a_forced_change_reuses_no_id_of_the_lost_majority() {
+fn forced_change_skips_bucket_ids_of_lost_majority() {
     let mut survivor = Catalogue::initial(3);
     let mut lost = survivor.clone();
     create_strong(&mut lost, "unknown", None);
@@ -174,7 +174,7 @@ fn a_forced_change_reuses_no_id_of_the_lost_majority() {
 }
 
 #[test]
-fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
+fn new_bucket_gets_version_floor_after_many_drops_or_forced_change() {
     let mut catalogue = Catalogue::initial(3);
     catalogue.advance_history(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
@@ -197,7 +197,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
 }
 
 #[test]
-fn a_small_floor_stays_above_the_collected_versions() {
+fn low_version_floor_is_raised_above_purged_versions() {
     let mut catalogue = Catalogue::initial(3);
     create_strong(&mut catalogue, "locks", None);
     catalogue.advance_history(RingEpoch::new(9), 0);
@@ -212,7 +212,7 @@ fn a_small_floor_stays_above_the_collected_versions() {
 }
 
 #[test]
-fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
+fn version_floor_stays_within_javascript_safe_integers() {
     let mut catalogue = Catalogue::initial(3);
     create_strong(&mut catalogue, "locks", None);
     catalogue.advance_history(RingEpoch::new(1_000_000), u64::MAX);
@@ -226,7 +226,7 @@ fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
 }
 
 #[test]
-fn two_clusters_share_no_bucket_id() {
+fn bucket_ids_differ_between_clusters() {
     let [first, second] = [1 << 20, u64::MAX].map(|random| {
         let mut catalogue = Catalogue::initial(3);
         catalogue.ensure_incarnation(random);
@@ -237,7 +237,7 @@ fn two_clusters_share_no_bucket_id() {
 }
 
 #[test]
-fn contents_have_their_own_index_ids_and_belong_to_one_bucket() {
+fn generations_have_own_index_ids_and_belong_to_one_bucket() {
     use quorate_wire::bulk_load::{BulkLoadChange, generation_name};
 
     let mut catalogue = Catalogue::initial(5);

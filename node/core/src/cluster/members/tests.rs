@@ -62,7 +62,7 @@ fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
 }
 
 #[test]
-fn a_member_is_met_where_it_was_last_heard_to_be() {
+fn member_is_dialled_at_newest_address() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.merge_members(out, &record(&moved_member(2), 2));
@@ -73,7 +73,7 @@ fn a_member_is_met_where_it_was_last_heard_to_be() {
 }
 
 #[test]
-fn a_node_knows_best_where_it_is() {
+fn node_corrects_wrong_gossip_about_own_address() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.set_own_address(out, member(1));
@@ -85,7 +85,7 @@ fn a_node_knows_best_where_it_is() {
 }
 
 #[test]
-fn a_name_belongs_to_the_node_that_is_up() {
+fn join_with_name_of_live_member_is_rejected() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     mark_up(cluster, 2);
@@ -98,7 +98,7 @@ fn a_name_belongs_to_the_node_that_is_up() {
 }
 
 #[test]
-fn a_pending_member_is_announced_to_all_others() {
+fn pending_member_is_announced_to_all_peers() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     let welcome = cluster.on_join_request(out, &member(9)).unwrap();
@@ -110,7 +110,7 @@ fn a_pending_member_is_announced_to_all_others() {
 }
 
 #[test]
-fn a_forgotten_node_returns_only_by_itself() {
+fn forgotten_node_returns_by_join_request_not_gossip() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(9)).unwrap();
@@ -125,7 +125,7 @@ fn a_forgotten_node_returns_only_by_itself() {
 }
 
 #[test]
-fn a_node_that_is_up_is_not_forgotten() {
+fn live_node_cannot_be_forgotten() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(9));
@@ -136,7 +136,7 @@ fn a_node_that_is_up_is_not_forgotten() {
 }
 
 #[test]
-fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
+fn unresponsive_pending_member_expires() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.add_peer(out, member(8));
@@ -148,7 +148,7 @@ fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
 }
 
 #[test]
-fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
+fn departed_member_stays_known_unless_dead() {
     for dead in [false, true] {
         let mut shared = shared(3);
         let SharedState { cluster, out, .. } = &mut shared;
@@ -163,7 +163,7 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
 }
 
 #[test]
-fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
+fn old_removal_does_not_hide_node_that_rejoined_and_left() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(4)).unwrap();
@@ -176,7 +176,7 @@ fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
 }
 
 #[test]
-fn a_pending_member_that_gets_a_place_keeps_its_address() {
+fn pending_member_keeps_address_when_entering_ring() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &moved_member(4)).unwrap();
@@ -190,7 +190,7 @@ fn a_pending_member_that_gets_a_place_keeps_its_address() {
 }
 
 #[test]
-fn an_old_list_does_not_bring_back_a_member_that_was_given_up() {
+fn stale_member_list_does_not_restore_dead_member() {
     let mut shared = shared(3);
     let SharedState { cluster, out, .. } = &mut shared;
     let mut before = stable_config(&cluster.config, &[1, 2, 3, 4]);

@@ -46,7 +46,7 @@ fn slow_requests(activity: &RequestTracker, now: Duration, limit: u32) -> Vec<Sl
 }
 
 #[test]
-fn a_key_with_a_twentieth_of_the_load_comes_first_within_a_period() {
+fn top_ranks_hot_key_first_within_one_period() {
     let got = Response::Got(GetReply::default());
     for per_second in [100_u32, 20_000] {
         let mut activity = RequestTracker::new(node(1));
@@ -72,7 +72,7 @@ fn a_key_with_a_twentieth_of_the_load_comes_first_within_a_period() {
 }
 
 #[test]
-fn one_large_value_is_remembered_among_many_others() {
+fn top_reports_largest_value() {
     let mut activity = RequestTracker::new(node(1));
     for number in 0..5_000_usize {
         let bytes = if number == 3_000 { 9_000 } else { number };
@@ -91,7 +91,7 @@ fn one_large_value_is_remembered_among_many_others() {
 }
 
 #[test]
-fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
+fn slow_log_keeps_slowest_request_despite_flood() {
     let mut activity = RequestTracker::new(node(1));
     let got = Response::Got(GetReply::default());
     let error = |code| Response::Error(ErrorBody::new(code, "why"));
@@ -116,7 +116,7 @@ fn floods_of_failures_and_of_slightly_slow_requests_hide_no_very_slow_one() {
 }
 
 #[test]
-fn a_request_without_an_answer_is_forgotten() {
+fn abandoned_request_timeline_is_swept() {
     let mut activity = RequestTracker::new(node(1));
     let write = WriteRequest::default();
     activity.begin_forwarded(at(Duration::ZERO), node(2), RpcId(7), &user(), &write, None);
@@ -127,7 +127,7 @@ fn a_request_without_an_answer_is_forgotten() {
 }
 
 #[test]
-fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
+fn long_key_label_is_truncated_at_char_boundary_with_hash() {
     let expected = "€".repeat(85) + "…";
     assert!(label("€".repeat(99).as_bytes()).starts_with(expected.as_bytes()));
     assert_eq!(label(&[0x80; 999]).len(), 256 + "…01234567".len());
@@ -136,7 +136,7 @@ fn a_long_key_is_cut_between_two_characters_and_stays_distinct() {
 }
 
 #[test]
-fn a_successful_write_names_the_silent_replica_that_a_fallback_replaced() {
+fn timeline_blames_unresponsive_replica_replaced_by_fallback() {
     let after = |ms| at(Duration::from_millis(ms));
     let summary = RequestSummary::of_forwarded(&WriteRequest::default(), &user());
     let mut timeline = Timeline::new(summary, after(0));
@@ -148,7 +148,7 @@ fn a_successful_write_names_the_silent_replica_that_a_fallback_replaced() {
 }
 
 #[test]
-fn a_forwarded_write_names_what_its_coordinator_waited_for() {
+fn forwarded_slow_write_reports_coordinator_wait_causes() {
     let waited = |node: &str, causes: &[&str], micros| SlowRequest {
         node: node.to_owned(),
         waited_for: causes.iter().map(ToString::to_string).collect(),

@@ -49,7 +49,7 @@ fn request_votes(fixture: &mut Fixture) -> usize {
 }
 
 #[test]
-fn effects_leave_in_the_order_in_which_they_were_caused() {
+fn outbox_preserves_output_order() {
     let mut out = outbox();
     out.event(Event::Ready);
     out.send(node(2), TrafficClass::Control, config_request());
@@ -61,7 +61,7 @@ fn effects_leave_in_the_order_in_which_they_were_caused() {
 }
 
 #[test]
-fn a_message_to_the_node_itself_stays_inside() {
+fn message_to_self_uses_loopback() {
     let mut out = outbox();
     out.send(node(1), TrafficClass::Control, config_request());
     assert!(out.poll_output().is_none(), "the network never sees it");
@@ -69,7 +69,7 @@ fn a_message_to_the_node_itself_stays_inside() {
 }
 
 #[test]
-fn a_completion_belongs_to_the_part_that_asked() {
+fn write_completion_returns_its_continuation_once() {
     let mut out = outbox();
     out.persist(Vec::new(), Continuation::TimestampLease);
     let Some(Output::Store(command)) = out.poll_output() else {
@@ -86,7 +86,7 @@ fn a_completion_belongs_to_the_part_that_asked() {
 }
 
 #[test]
-fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
+fn config_being_stored_returns_newest() {
     let mut shared = shared(3);
     let first = moving_config(&shared.cluster.config, &[1, 2]);
     let second = first.switch_reads(|node| first.directory(node).expect("it votes"));
@@ -98,7 +98,7 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
 }
 
 #[test]
-fn a_copy_that_may_not_count_yet_is_reported_later() {
+fn delayed_ack_is_delivered_on_release() {
     let mut out = outbox();
     let durable = true;
     out.delay_ack(OpHandle(1), JobResult::Stored { durable });
@@ -112,7 +112,7 @@ fn a_copy_that_may_not_count_yet_is_reported_later() {
 }
 
 #[test]
-fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
+fn delayed_ack_fails_on_quarantine() {
     let mut out = outbox();
     let durable = true;
     out.delay_ack(OpHandle(1), JobResult::Stored { durable });
@@ -127,7 +127,7 @@ fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
 }
 
 #[test]
-fn a_vote_that_finds_no_room_on_the_disk_is_not_sent() {
+fn paxos_vote_is_not_sent_while_disk_is_full() {
     let mut fixture = Fixture::new(3);
     fixture.is_disk_full = true;
     assert_eq!(request_votes(&mut fixture), 0);
@@ -136,7 +136,7 @@ fn a_vote_that_finds_no_room_on_the_disk_is_not_sent() {
 }
 
 #[test]
-fn after_a_failure_of_the_store_nothing_is_acknowledged() {
+fn store_failure_stops_acknowledgements() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
     assert_eq!(request_votes(&mut fixture), 0);

@@ -348,18 +348,18 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_of_a_plan_that_is_well() {
+    fn healthy_plan_has_no_warnings() {
         assert!(warnings(&[], 1 << 40, 2).is_empty());
     }
 
     #[test]
-    fn quorums_shrink_with_the_ring() {
+    fn shrinking_ring_causes_no_quorum_warning() {
         let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
         assert!(warnings_for_changes(leave, &[], 1 << 40, 3).is_empty());
     }
 
     #[test]
-    fn keys_without_another_replica_are_lost_with_their_node() {
+    fn plan_warns_when_only_replica_is_removed() {
         let remove = || [("n1", Change::Remove("n1".to_owned()))];
         let lines = warnings_for_quorum((1, 1), remove(), &["n1"], 1 << 40);
         assert!(
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_that_stays_small_is_named() {
+    fn plan_warns_about_low_replication_factor() {
         let join = || [("n1", Change::Join(member("n4")))];
         let lines = warnings_for_quorum((1, 1), join(), &[], 1 << 40);
         assert!(lines[0].contains("b (n=1)"), "{lines:?}");
@@ -379,14 +379,14 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_too_small_is_named() {
+    fn plan_warns_about_insufficient_disk_space() {
         let lines = warnings(&[], 130 << 20, 2);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
     }
 
     #[test]
-    fn who_is_down_holds_it_up_and_quorums_that_need_it_fail() {
+    fn plan_warns_about_down_node_and_unmet_quorum() {
         let lines = warnings(&["n2"], 1 << 40, 2);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].starts_with("n2 is down"));

@@ -361,7 +361,7 @@ mod tests {
     };
 
     #[test]
-    fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
+    fn tree_build_scan_does_not_delay_requested_scrub() {
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.request_pass(Instant::START);
         scrub.on_scan_complete(&mut shared(3).cx());
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_spread_over_thirty_days_whatever_part_of_the_ring_the_node_owns() {
+    fn scrub_spans_30_days_regardless_of_ring_share() {
         for (members, owned) in [(3, u64::MAX), (6, u64::MAX / 2)] {
             let pages = 10_000;
             let pause = pause_after_page(&shared(members).cx(), owned / u64::from(pages), 50_000);
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_goes_on_after_a_restart_and_hurries_for_an_operator() {
+    fn scrub_resumes_after_restart_and_speeds_up_on_request() {
         let mut fixture = Fixture::new(1);
         fixture.advance_ms(2_000);
         for key in 0..1_200 {
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_warns_once_of_a_large_collection() {
+    fn scrub_warns_once_per_large_collection() {
         let mut shared = shared(3);
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.ensure_pass_started(Instant::START);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {
+    fn scrub_waits_for_rereads_of_corrupt_records() {
         for is_corrupt in [false, true] {
             let mut shared = shared(3);
             let corrupt = is_corrupt.then(|| record_key(&shared.cluster, "cart"));

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_leaf_is_compared_by_all_pairs_of_its_owners() {
+    fn each_leaf_is_compared_by_every_pair_of_owners() {
         let names = ["a", "b", "c", "d", "e"];
         let members = names.map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = Partitions::new(64).unwrap();

@@ -89,7 +89,7 @@ fn run_until_transfer(fixture: &mut Fixture, peer_key: Option<&LeafKey>, is_inco
 }
 
 #[test]
-fn a_replica_that_lacks_a_record_is_sent_it() {
+fn anti_entropy_pushes_record_missing_on_peer() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("cart", |write| write.w = Some(1));
     fixture.expect_written(put);
@@ -100,7 +100,7 @@ fn a_replica_that_lacks_a_record_is_sent_it() {
 }
 
 #[test]
-fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
+fn incomplete_peer_listing_triggers_pull() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
     let (_, transfer) = run_until_transfer(&mut fixture, None, true);
@@ -109,7 +109,7 @@ fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
 }
 
 #[test]
-fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
+fn session_fails_when_peer_cannot_list_keys() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
     let record = ReplicaState::Present(fixture.read_raw("cart").expect("it is stored"));
@@ -135,7 +135,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 }
 
 #[test]
-fn a_record_that_is_larger_than_a_batch_travels_alone() {
+fn pull_returns_record_larger_than_batch_limit() {
     let mut fixture = Fixture::new(3);
     let record = fixture.record("cart", &"x".repeat(BatchLimits::SAME_SITE.batch_bytes));
     fixture.store_raw("cart", record.clone());
@@ -153,7 +153,7 @@ fn a_record_that_is_larger_than_a_batch_travels_alone() {
 }
 
 #[test]
-fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
+fn pulled_record_is_merged_as_sibling() {
     let mut fixture = Fixture::new(3);
     let written = fixture.put("cart", |write| write.w = Some(1));
     fixture.expect_written(written);
@@ -176,7 +176,7 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
 }
 
 #[test]
-fn a_scrub_finds_damage_before_anybody_reads_the_record() {
+fn scrub_detects_corruption_and_starts_recovery() {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("cart", Bytes::from_static(b"rotten"));
     fixture.node.scrub(true);
@@ -194,7 +194,7 @@ fn a_scrub_finds_damage_before_anybody_reads_the_record() {
 }
 
 #[test]
-fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
+fn expired_value_becomes_tombstone_after_clock_skew_margin() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("session", |write| {
         write.w = Some(1);

@@ -28,7 +28,7 @@ fn delete_due_rows(fixture: &mut Fixture) {
 }
 
 #[test]
-fn a_row_behind_the_cursor_is_found() {
+fn expiry_finds_row_written_behind_cursor() {
     let mut fixture = with_expiring_key();
     fixture.advance_ms(10_000);
     assert!(!is_removed(&fixture), "a slow clock may still show it");
@@ -38,7 +38,7 @@ fn a_row_behind_the_cursor_is_found() {
 }
 
 #[test]
-fn an_expiry_outlasts_a_full_disk() {
+fn expiry_retries_after_full_disk() {
     let mut fixture = with_expiring_key();
     fixture.is_disk_full = true;
     fixture.advance_ms(15_000);
@@ -48,7 +48,7 @@ fn an_expiry_outlasts_a_full_disk() {
 }
 
 #[test]
-fn overdue_expiry_does_not_wait_after_each_page() {
+fn overdue_expiry_skips_pauses_between_pages() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(3_000);
     for key in 0..2_000 {
@@ -65,7 +65,7 @@ fn overdue_expiry_does_not_wait_after_each_page() {
 }
 
 #[test]
-fn a_stale_row_goes_and_its_value_stays() {
+fn stale_due_row_is_deleted_without_expiring_value() {
     let mut fixture = Fixture::new(1);
     fixture.put("session", |_| ());
     let key = fixture.record_key("session");
@@ -80,7 +80,7 @@ fn a_stale_row_goes_and_its_value_stays() {
 }
 
 #[test]
-fn lost_rows_are_built_again() {
+fn due_rows_are_rebuilt_after_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
     fixture.node.handle_gaps(vec![Gap {
@@ -93,7 +93,7 @@ fn lost_rows_are_built_again() {
 }
 
 #[test]
-fn the_scrub_adds_the_missing_row_of_overdue_work() {
+fn scrub_restores_missing_row_of_overdue_expiry() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
     fixture.advance_ms(40_000);
@@ -104,7 +104,7 @@ fn the_scrub_adds_the_missing_row_of_overdue_work() {
 }
 
 #[test]
-fn tombstones_are_counted_as_they_come_and_after_a_restart() {
+fn tombstone_count_tracks_deletes_and_survives_restart() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(2_000);
     for key in 0..600 {
@@ -117,7 +117,7 @@ fn tombstones_are_counted_as_they_come_and_after_a_restart() {
 }
 
 #[test]
-fn more_keys_than_any_queue_holds_expire_and_are_collected_in_batches() {
+fn mass_expiry_is_purged_in_batches_with_bounded_queue() {
     let keys = gc::CANDIDATES_MAX + 2_000;
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::from_secs(20);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_take_turns_and_rounds_are_bounded() {
+    fn gc_queue_rotates_slots_and_limits_batch_size() {
         let mut queue = GcQueue::default();
         let many = (0..100).map(|key| candidate(3, key)).collect();
         queue.requeue(3, many);

@@ -126,7 +126,7 @@ fn blocking_nodes(fixture: &Fixture) -> Vec<NodeId> {
 }
 
 #[test]
-fn a_tombstone_goes_when_all_owners_have_it_and_all_members_are_fenced() {
+fn gc_purges_tombstone_after_all_votes_and_fences() {
     let (mut fixture, key) = with_tombstone();
     enqueue_tombstone(&mut fixture, &key);
     for vote in take_gc_messages(&mut fixture) {
@@ -141,7 +141,7 @@ fn a_tombstone_goes_when_all_owners_have_it_and_all_members_are_fenced() {
 }
 
 #[test]
-fn a_tombstone_stays_while_an_owner_has_another_state() {
+fn gc_keeps_tombstone_when_owner_votes_no() {
     let (mut fixture, key) = with_tombstone();
     enqueue_tombstone(&mut fixture, &key);
     let mut votes = take_gc_messages(&mut fixture);
@@ -199,7 +199,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
 }
 
 #[test]
-fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
+fn counter_compaction_needs_second_vote_after_fence() {
     for agrees in [true, false] {
         let (mut fixture, key) = with_fenced_compaction();
         let mut votes = take_gc_messages(&mut fixture);
@@ -226,7 +226,7 @@ fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
 }
 
 #[test]
-fn a_member_that_is_down_blocks_collection() {
+fn down_member_blocks_gc() {
     let (mut fixture, key) = with_tombstone();
     fixture.stop_peer(node(3));
     enqueue_tombstone(&mut fixture, &key);
@@ -238,7 +238,7 @@ fn a_member_that_is_down_blocks_collection() {
 }
 
 #[test]
-fn a_node_that_only_asks_to_join_does_not_block_collection() {
+fn unstaged_joining_node_does_not_block_gc() {
     let (mut fixture, key) = with_tombstone();
     fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
     enqueue_tombstone(&mut fixture, &key);
@@ -246,7 +246,7 @@ fn a_node_that_only_asks_to_join_does_not_block_collection() {
 }
 
 #[test]
-fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
+fn staged_nonmember_blocks_gc_until_empty() {
     let (mut fixture, key) = with_tombstone();
     fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
     fixture.ring_request(RingRequest::Stage(StagedChange::Join {
@@ -272,7 +272,7 @@ fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
 }
 
 #[test]
-fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
+fn gc_round_without_responses_is_abandoned_and_retried() {
     let (mut fixture, key) = with_tombstone();
     enqueue_tombstone(&mut fixture, &key);
     let first = take_gc_messages(&mut fixture).remove(0).1.0;
@@ -289,7 +289,7 @@ fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_young_tombstone_is_needed_for_late_retries() {
+fn voter_rejects_tombstone_below_minimum_age() {
     let (mut fixture, key) = with_tombstone();
     let GcMessage::Commit {
         epoch,
@@ -316,7 +316,7 @@ fn a_young_tombstone_is_needed_for_late_retries() {
 }
 
 #[test]
-fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
+fn gc_fence_is_rejected_while_slot_has_hints() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     let record_key = fixture.record_key(&key);
@@ -343,7 +343,7 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
 }
 
 #[test]
-fn a_fence_is_confirmed_when_it_is_on_disk() {
+fn gc_fence_is_acknowledged_once_durable() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     fixture.hold_disk();
@@ -358,7 +358,7 @@ fn a_fence_is_confirmed_when_it_is_on_disk() {
 }
 
 #[test]
-fn of_two_initiators_with_the_same_fence_one_gives_up() {
+fn same_gc_fence_from_second_initiator_is_rejected() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let mut send = |from| send_request(&mut fixture, from, request.clone());
@@ -372,7 +372,7 @@ fn of_two_initiators_with_the_same_fence_one_gives_up() {
 }
 
 #[test]
-fn without_the_fence_a_commit_deletes_nothing() {
+fn gc_commit_without_fence_deletes_nothing() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let commit_request = commit(&fixture, &key);
@@ -384,7 +384,7 @@ fn without_the_fence_a_commit_deletes_nothing() {
 }
 
 #[test]
-fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
+fn gc_requests_from_stale_epoch_are_rejected() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let commit_request = commit(&fixture, &key);
@@ -397,7 +397,7 @@ fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
 }
 
 #[test]
-fn a_member_whose_directory_is_not_named_yet_takes_part() {
+fn member_with_unrecorded_directory_accepts_gc_fence() {
     let (mut fixture, key) = with_tombstone();
     let unnamed = Voter {
         node: node(1),
@@ -410,7 +410,7 @@ fn a_member_whose_directory_is_not_named_yet_takes_part() {
 }
 
 #[test]
-fn a_member_prepares_only_so_many_answers_at_a_time() {
+fn gc_voter_limits_concurrent_requests() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     send_request(&mut fixture, 2, request);
@@ -434,7 +434,7 @@ fn a_member_prepares_only_so_many_answers_at_a_time() {
 }
 
 #[test]
-fn a_write_since_the_vote_survives_the_commit() {
+fn write_after_gc_vote_survives_commit() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let commit_request = commit(&fixture, &key);
@@ -447,7 +447,7 @@ fn a_write_since_the_vote_survives_the_commit() {
 }
 
 #[test]
-fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
+fn write_with_stale_gc_epoch_is_reread_and_resent() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
@@ -469,7 +469,7 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
 }
 
 #[test]
-fn many_reports_of_a_gc_epoch_cause_one_write() {
+fn repeated_gc_epoch_reports_cause_one_write() {
     let mut fixture = Fixture::new(3);
     let ring = fixture.config().epoch;
     let first = GcEpoch::ZERO.next(ring);
@@ -484,7 +484,7 @@ fn many_reports_of_a_gc_epoch_cause_one_write() {
 }
 
 #[test]
-fn a_blocked_slot_that_fills_the_queue_does_not_starve_the_others() {
+fn blocked_gc_slot_does_not_starve_other_slots() {
     let (mut fixture, key) = with_tombstone();
     fixture.node.shared.cluster.limits.gc_interval = Duration::from_secs(1);
     let free = slot_of(fixture.record_key(&key).token);

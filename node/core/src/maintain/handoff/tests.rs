@@ -135,7 +135,7 @@ fn take_confirmations(fixture: &mut Fixture) -> Vec<bool> {
 }
 
 #[test]
-fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_records() {
+fn handoff_batch_deletes_only_confirmed_records_in_one_write() {
     let mut fixture = former_owner("value");
     let batches = take_batches(&mut fixture);
     assert_eq!(batches.len(), 3);
@@ -151,7 +151,7 @@ fn a_page_is_one_message_to_each_owner_and_one_write_that_spares_unconfirmed_rec
 }
 
 #[test]
-fn an_owner_stores_a_page_in_one_write() {
+fn owner_stores_handoff_batch_in_one_write() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
     hand_off(&mut fixture, 0..200, |_, _| {});
@@ -161,7 +161,7 @@ fn an_owner_stores_a_page_in_one_write() {
 }
 
 #[test]
-fn an_owner_confirms_a_hash_only_if_it_has_the_same_record() {
+fn owner_confirms_hash_only_for_identical_record() {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("0", fixture.record("0", "value"));
     fixture.store_raw("1", fixture.record("1", "other"));
@@ -177,7 +177,7 @@ fn an_owner_confirms_a_hash_only_if_it_has_the_same_record() {
 }
 
 #[test]
-fn no_receipt_crosses_a_ring_change() {
+fn ring_change_cancels_pending_handoff_receipt() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
     fixture.adopt(&moving_config(&fixture.config(), &[2, 3, 4]));
@@ -187,7 +187,7 @@ fn no_receipt_crosses_a_ring_change() {
 }
 
 #[test]
-fn a_clean_node_scans_again_only_after_a_ring_change_even_if_it_has_missed_that() {
+fn cleanup_rescans_only_after_ring_change_even_if_missed() {
     let (mut fixture, config, keys) = with_unowned_keys();
     fixture.adopt(&config);
     // Only a scan would find this record.
@@ -204,7 +204,7 @@ fn a_clean_node_scans_again_only_after_a_ring_change_even_if_it_has_missed_that(
 }
 
 #[test]
-fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
+fn transfer_share_propagates_and_persists_without_new_epoch() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
     let config = fixture.config();
@@ -239,7 +239,7 @@ fn the_transfer_share_needs_no_epoch_and_spreads_and_outlives_a_restart() {
 }
 
 #[test]
-fn a_cleanup_ends_although_the_owners_refuse_most_of_a_full_batch() {
+fn cleanup_completes_despite_overloaded_owners() {
     let mut fixture = former_owner("value");
     assert_eq!(fixture.table(Table::Objects).len(), 200);
     run_overloaded_owners(&mut fixture);
@@ -247,7 +247,7 @@ fn a_cleanup_ends_although_the_owners_refuse_most_of_a_full_batch() {
 }
 
 #[test]
-fn hints_reach_all_new_owners_although_those_refuse_most_of_a_full_batch() {
+fn hints_reach_new_owners_despite_overload() {
     let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {
         let body = HintMessage::Store {

@@ -79,7 +79,7 @@ fn hint_count(fixture: &Fixture) -> usize {
 }
 
 #[test]
-fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
+fn hint_is_deleted_after_durable_receipt() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     assert_eq!(hint_count(&fixture), 1);
@@ -89,7 +89,7 @@ fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
 }
 
 #[test]
-fn a_node_that_has_left_is_not_empty_before_it_has_delivered_its_hints() {
+fn departed_node_is_clean_only_after_delivering_hints() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, _) = hint_holder(&key);
     fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
@@ -102,7 +102,7 @@ fn a_node_that_has_left_is_not_empty_before_it_has_delivered_its_hints() {
 }
 
 #[test]
-fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
+fn hint_is_kept_when_receipt_lacks_its_versions() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, _) = hint_holder(&key);
     deliver(&mut fixture, &VersionVector::new());
@@ -110,7 +110,7 @@ fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
 }
 
 #[test]
-fn a_node_keeps_no_hint_for_itself() {
+fn node_rejects_hint_for_itself() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
@@ -126,7 +126,7 @@ fn a_node_keeps_no_hint_for_itself() {
 }
 
 #[test]
-fn a_hint_that_has_changed_since_it_was_sent_stays() {
+fn hint_updated_during_delivery_is_kept() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.advance_ms(500);
@@ -146,7 +146,7 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
 }
 
 #[test]
-fn a_silent_owner_is_tried_less_and_less() {
+fn hint_delivery_backs_off_for_unresponsive_owner() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, _) = hint_holder(&key);
     let attempts = |fixture: &mut Fixture| {
@@ -160,7 +160,7 @@ fn a_silent_owner_is_tried_less_and_less() {
 }
 
 #[test]
-fn a_hint_waits_until_its_owner_is_up() {
+fn hint_delivery_waits_until_owner_is_up() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.stop_peer(owner);
@@ -173,7 +173,7 @@ fn a_hint_waits_until_its_owner_is_up() {
 }
 
 #[test]
-fn hints_are_delivered_after_a_restart_without_any_traffic() {
+fn hints_are_delivered_after_restart_without_traffic() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.restart();
@@ -182,7 +182,7 @@ fn hints_are_delivered_after_a_restart_without_any_traffic() {
 }
 
 #[test]
-fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
+fn hint_for_departed_node_goes_to_all_owners() {
     let mut fixture = Fixture::new(5);
     let after = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let owners = |token| {
@@ -212,7 +212,7 @@ fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
 }
 
 #[test]
-fn the_owner_confirms_what_it_has_on_disk() {
+fn handoff_receipt_is_sent_once_durable() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
@@ -249,7 +249,7 @@ fn the_owner_confirms_what_it_has_on_disk() {
 }
 
 #[test]
-fn a_reader_gets_all_hints_of_a_key() {
+fn hint_lookup_returns_all_hints_of_key() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     let record_key = fixture.record_key(&key);
@@ -269,7 +269,7 @@ fn a_reader_gets_all_hints_of_a_key() {
 }
 
 #[test]
-fn without_disk_space_a_node_keeps_only_deletes_for_others() {
+fn low_disk_accepts_only_delete_hints() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     fixture.node.handle_host_status(HostStatus {
@@ -292,7 +292,7 @@ fn without_disk_space_a_node_keeps_only_deletes_for_others() {
 }
 
 #[test]
-fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
+fn departed_node_with_hint_sends_no_clean_report() {
     let reports_clean = |mut fixture: Fixture| {
         fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
         fixture.take_sent(|_| Some(()));

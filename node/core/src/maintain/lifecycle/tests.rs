@@ -63,14 +63,14 @@ fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
 }
 
 #[test]
-fn a_node_serves_when_a_majority_has_registered_it() {
+fn node_serves_after_majority_registration() {
     let fixture = Fixture::new(3);
     assert_eq!(fixture.node.shared.replica.lifecycle(), Lifecycle::Serving);
     assert!(fixture.may_acknowledge());
 }
 
 #[test]
-fn an_unregistered_node_acknowledges_nothing() {
+fn unregistered_node_acknowledges_no_writes() {
     let mut fixture = Fixture::with_verdict(3, None);
     assert!(!fixture.may_acknowledge());
     let key = fixture.key(true);
@@ -82,7 +82,7 @@ fn an_unregistered_node_acknowledges_nothing() {
 }
 
 #[test]
-fn an_unregistered_node_does_not_vote() {
+fn unregistered_node_does_not_vote() {
     let mut fixture = Fixture::with_verdict(3, None);
     let epoch = RingEpoch::new(fixture.node.view().config().epoch.get() + 1);
     let ballot = crate::message::paxos::Ballot {
@@ -108,7 +108,7 @@ fn an_unregistered_node_does_not_vote() {
 }
 
 #[test]
-fn a_directory_that_is_refused_gets_another_name() {
+fn rejected_directory_gets_new_uuid() {
     let fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Rejected));
     let identity = fixture.node.shared.replica.identity();
     assert_ne!(identity.uuid, OWN_UUID);
@@ -116,7 +116,7 @@ fn a_directory_that_is_refused_gets_another_name() {
 }
 
 #[test]
-fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
+fn unregistered_node_blocks_gc() {
     let mut fixture = Fixture::with_verdict(3, None);
     let body = GcMessage::Vote {
         is_second_vote: false,
@@ -141,7 +141,7 @@ fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
 }
 
 #[test]
-fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
+fn rejected_directory_quarantines_its_records() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.advance_ms(2_500);
@@ -154,7 +154,7 @@ fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
 }
 
 #[test]
-fn a_copy_of_the_directory_in_another_process_is_noticed() {
+fn cloned_directory_is_detected_and_gets_new_uuid() {
     let mut fixture = Fixture::new(3);
     let (number, mark) = newest_incarnation(&fixture);
     let other = Message::Announced(AnnounceResponse {
@@ -170,7 +170,7 @@ fn a_copy_of_the_directory_in_another_process_is_noticed() {
 }
 
 #[test]
-fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
+fn interrupted_quarantine_resumes_after_restart() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
@@ -185,7 +185,7 @@ fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
+fn in_flight_write_is_not_acknowledged_after_quarantine() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
@@ -203,7 +203,7 @@ fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
 }
 
 #[test]
-fn during_a_quarantine_no_record_is_sent() {
+fn fetch_is_rejected_during_quarantine() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
     fixture.hold_disk();
@@ -227,7 +227,7 @@ fn during_a_quarantine_no_record_is_sent() {
 }
 
 #[test]
-fn only_a_directory_that_was_written_to_begins_a_new_incarnation() {
+fn incarnation_advances_only_after_writes() {
     let mut fixture = Fixture::new(3);
     let before = newest_incarnation(&fixture);
     fixture.advance_ms(5_000);
@@ -239,7 +239,7 @@ fn only_a_directory_that_was_written_to_begins_a_new_incarnation() {
 }
 
 #[test]
-fn a_node_is_ready_when_a_majority_can_answer_reads() {
+fn node_is_ready_once_majority_serves_reads() {
     let mut fixture = Fixture::with_verdict(3, None);
     fixture.register_directories();
     register(&mut fixture, 2, false);
@@ -255,7 +255,7 @@ fn a_node_is_ready_when_a_majority_can_answer_reads() {
 }
 
 #[test]
-fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
+fn isolated_node_serves_only_r1_reads() {
     let mut fixture = Fixture::with_verdict(3, None);
     fixture.register_directories();
     let key = fixture.key(true);
@@ -269,7 +269,7 @@ fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
 }
 
 #[test]
-fn a_lost_directory_is_refilled_before_it_counts() {
+fn lost_directory_is_rebuilt_before_serving() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
@@ -297,7 +297,7 @@ fn a_lost_directory_is_refilled_before_it_counts() {
 }
 
 #[test]
-fn a_refused_directory_never_gets_its_uuid_back() {
+fn rejected_directory_never_reverts_to_old_uuid() {
     let mut fixture = Fixture::with_verdict(3, None);
     let (number, mark) = fixture.node.shared.replica.identity().incarnations.newest();
     fixture.hold_disk();
@@ -322,7 +322,7 @@ fn a_refused_directory_never_gets_its_uuid_back() {
 }
 
 #[test]
-fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
+fn uuid_change_is_retried_after_full_disk() {
     let mut fixture = Fixture::with_verdict(3, None);
     fixture.is_disk_full = true;
     fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
@@ -334,7 +334,7 @@ fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
 }
 
 #[test]
-fn a_node_that_was_down_is_not_ready_before_it_has_the_newest_configuration() {
+fn restarted_node_is_not_ready_without_latest_config() {
     let mut fixture = Fixture::new(3);
     let missed = fixture.config().with_buckets(Vec::new(), String::new());
     fixture.peers_epoch = missed.epoch;

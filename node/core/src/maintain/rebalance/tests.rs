@@ -134,7 +134,7 @@ fn proposed_config(fixture: &mut Fixture) -> ClusterConfig {
 }
 
 #[test]
-fn a_plan_changes_nothing() {
+fn ring_plan_does_not_change_config() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let before = fixture.node.view().config().epoch;
@@ -144,7 +144,7 @@ fn a_plan_changes_nothing() {
 }
 
 #[test]
-fn a_commit_needs_the_plan_as_it_is_now() {
+fn ring_commit_rejects_wrong_plan_digest() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let late = commit(&mut fixture, "0000");
@@ -152,7 +152,7 @@ fn a_commit_needs_the_plan_as_it_is_now() {
 }
 
 #[test]
-fn a_change_is_agreed_on_by_a_majority() {
+fn ring_change_commits_after_majority_accepts() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let digest = plan(&mut fixture);
@@ -174,7 +174,7 @@ fn a_change_is_agreed_on_by_a_majority() {
 }
 
 #[test]
-fn a_proposal_names_the_directory_of_a_leaving_member() {
+fn proposal_records_directory_of_leaving_member() {
     let mut fixture = Fixture::new(4);
     stage_one(
         &mut fixture,
@@ -199,7 +199,7 @@ fn a_proposal_names_the_directory_of_a_leaving_member() {
 }
 
 #[test]
-fn without_a_majority_the_outcome_is_unknown() {
+fn ring_commit_without_majority_returns_unknown_outcome() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let digest = plan(&mut fixture);
@@ -209,7 +209,7 @@ fn without_a_majority_the_outcome_is_unknown() {
 }
 
 #[test]
-fn a_vote_leaves_when_it_is_on_disk() {
+fn paxos_vote_is_sent_once_durable() {
     let mut fixture = Fixture::new(3);
     let epoch = next_epoch(&fixture);
     let ballot = Ballot {
@@ -233,7 +233,7 @@ fn a_vote_leaves_when_it_is_on_disk() {
 }
 
 #[test]
-fn a_change_is_staged_when_every_member_that_is_up_knows_it() {
+fn staging_completes_when_all_live_members_confirm() {
     let mut fixture = Fixture::new(3);
     let staged = fixture.ring_request(RingRequest::Stage(weight("n2")));
     let recipients = take_stage_requests(&mut fixture);
@@ -246,7 +246,7 @@ fn a_change_is_staged_when_every_member_that_is_up_knows_it() {
 }
 
 #[test]
-fn what_was_staged_at_another_node_belongs_to_the_plan() {
+fn plan_includes_changes_staged_on_other_nodes() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let before = plan(&mut fixture);
@@ -263,7 +263,7 @@ fn what_was_staged_at_another_node_belongs_to_the_plan() {
 }
 
 #[test]
-fn a_member_that_was_away_is_told_what_is_staged() {
+fn staged_changes_are_resent_to_stale_member() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     send_progress(&mut fixture, 3, |progress| progress.staged_hash = 0);
@@ -272,7 +272,7 @@ fn a_member_that_was_away_is_told_what_is_staged() {
 }
 
 #[test]
-fn a_join_of_several_nodes_stages_all_or_none() {
+fn multi_node_join_is_staged_atomically() {
     let mut fixture = Fixture::new(5);
     let without = stable_config(&fixture.config(), &[1, 2, 3]);
     fixture.adopt(&without);
@@ -290,7 +290,7 @@ fn a_join_of_several_nodes_stages_all_or_none() {
 }
 
 #[test]
-fn a_node_that_still_hands_over_its_records_cannot_come_back() {
+fn departed_node_cannot_rejoin_before_handoff_completes() {
     let mut fixture = Fixture::new(4);
     let without = stable_config(&fixture.config(), &[1, 2, 3]);
     fixture.adopt(&without);
@@ -306,7 +306,7 @@ fn a_node_that_still_hands_over_its_records_cannot_come_back() {
 }
 
 #[test]
-fn only_a_majority_that_is_gone_can_be_overruled() {
+fn forced_commit_requires_majority_to_be_down() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let digest = plan(&mut fixture);
@@ -335,7 +335,7 @@ fn only_a_majority_that_is_gone_can_be_overruled() {
 }
 
 #[test]
-fn a_second_rebuild_counts_although_the_end_of_the_first_was_missed() {
+fn second_suspension_raises_gc_epoch_despite_missed_config() {
     let mut fixture = Fixture::new(3);
     let lost = |config: &ClusterConfig| config.with_suspended(&[node(2)], "lost".to_owned());
     let first = lost(&fixture.config());
@@ -352,7 +352,7 @@ fn a_second_rebuild_counts_although_the_end_of_the_first_was_missed() {
 }
 
 #[test]
-fn while_nothing_changes_each_member_hears_of_this_one_in_turn() {
+fn idle_progress_reports_rotate_through_all_members() {
     let mut fixture = Fixture::new(5);
     fixture.advance_ms(10_000);
     let reports = |fixture: &mut Fixture| {
@@ -371,7 +371,7 @@ fn while_nothing_changes_each_member_hears_of_this_one_in_turn() {
 }
 
 #[test]
-fn a_node_whose_join_is_aborted_keeps_its_records_while_it_stores_that() {
+fn aborted_join_does_not_quarantine_records() {
     for is_named_anew in [false, true] {
         let mut fixture = Fixture::new(4);
         fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));

@@ -86,7 +86,7 @@ fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaSta
 }
 
 #[test]
-fn a_damaged_record_is_neither_absent_nor_sent() {
+fn corrupt_record_is_reported_as_unreadable() {
     let (mut fixture, _) = with_corrupt_record();
     assert_eq!(take_responses(&mut fixture), [(ReplicaState::Unreadable, true)]);
     let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
@@ -94,7 +94,7 @@ fn a_damaged_record_is_neither_absent_nor_sent() {
 }
 
 #[test]
-fn a_damaged_record_is_recovered_from_all_other_replicas() {
+fn corrupt_record_is_recovered_from_all_other_replicas() {
     let (mut fixture, key) = with_corrupt_record();
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 2);
@@ -108,14 +108,14 @@ fn a_damaged_record_is_recovered_from_all_other_replicas() {
 }
 
 #[test]
-fn a_record_is_recovered_once_however_often_it_is_read() {
+fn repeated_reads_start_only_one_recovery() {
     let (mut fixture, key) = with_corrupt_record();
     read(&mut fixture, &key);
     assert_eq!(take_fetches(&mut fixture).len(), 2);
 }
 
 #[test]
-fn a_record_is_not_recovered_without_a_replica() {
+fn recovery_waits_until_all_replicas_are_up() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.store_raw(&key, CORRUPT_BYTES);
@@ -128,7 +128,7 @@ fn a_record_is_not_recovered_without_a_replica() {
 }
 
 #[test]
-fn a_copy_over_a_damaged_record_does_not_count() {
+fn write_over_corrupt_record_stays_suspect() {
     let (mut fixture, key) = with_corrupt_record();
     take_responses(&mut fixture);
     let record_key = fixture.record_key(&key);
@@ -153,7 +153,7 @@ fn a_copy_over_a_damaged_record_does_not_count() {
 }
 
 #[test]
-fn a_recovery_stores_nothing_on_a_node_that_has_lost_the_key_and_cleaned_up() {
+fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(true);
     let switched = moving_config(&fixture.config(), &[2, 3, 4]).switch_reads(|_| NodeUuid::ANY);
@@ -208,11 +208,11 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
 }
 
 #[test]
-fn a_read_from_before_a_gap_does_not_make_a_lost_record_look_stored() {
+fn lost_record_is_stored_again_despite_in_flight_read() {
     assert!(is_refetched_record_stored(true));
 }
 
 #[test]
-fn a_write_from_before_a_gap_does_not_make_a_lost_record_look_stored() {
+fn lost_record_is_stored_again_despite_in_flight_write() {
     assert!(is_refetched_record_stored(false));
 }

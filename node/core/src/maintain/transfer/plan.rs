@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_that_stays_alone_pulls_everything_from_those_that_leave() {
+    fn last_remaining_member_pulls_from_all_leaving_members() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();

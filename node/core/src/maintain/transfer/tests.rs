@@ -154,14 +154,14 @@ fn count_store_io(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) ->
 }
 
 #[test]
-fn new_keys_take_no_read_and_one_write_for_each_slice() {
+fn transfer_writes_new_keys_in_batches_without_reads() {
     let (mut fixture, pull) = start_rebuild();
     assert_eq!(count_store_io(&mut fixture, &pull, 1..1_001), (0, 4));
     assert_eq!(sibling_counts(&fixture), [1; 1_000]);
 }
 
 #[test]
-fn a_slice_stores_the_sum_of_its_leaf() {
+fn transfer_batch_stores_merkle_leaf_hash() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 3..5, "ours");
     fixture.advance_ms(10_000);
@@ -179,7 +179,7 @@ fn a_slice_stores_the_sum_of_its_leaf() {
 }
 
 #[test]
-fn keys_that_the_scan_has_found_share_one_read_and_are_merged() {
+fn transfer_merges_existing_keys_with_one_read() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..101, "ours");
     let pull = rescan(&mut fixture, &pull);
@@ -188,7 +188,7 @@ fn keys_that_the_scan_has_found_share_one_read_and_are_merged() {
 }
 
 #[test]
-fn large_records_of_a_slice_are_read_in_parts() {
+fn transfer_splits_reads_of_large_records() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..5, &"x".repeat(600_000));
     assert_eq!(count_store_io(&mut fixture, &pull, 1..5).0, 2);
@@ -196,7 +196,7 @@ fn large_records_of_a_slice_are_read_in_parts() {
 }
 
 #[test]
-fn one_page_is_fetched_ahead_of_the_disk() {
+fn transfer_prefetches_one_page() {
     let (mut fixture, first) = start_rebuild();
     fixture.hold_disk();
     respond(&mut fixture, &first, 1..3);
@@ -210,7 +210,7 @@ fn one_page_is_fetched_ahead_of_the_disk() {
 
 /// The receiver may have no clients of its own whose latency it could measure.
 #[test]
-fn a_transfer_pauses_while_its_source_has_little_time() {
+fn transfer_pauses_when_source_grants_low_share() {
     for (granted, pauses) in [(1_000, false), (20, true)] {
         let (mut fixture, first) = start_rebuild();
         respond(&mut fixture, &first, 1..2);
@@ -227,7 +227,7 @@ fn a_transfer_pauses_while_its_source_has_little_time() {
 }
 
 #[test]
-fn a_source_with_clients_grants_only_a_part_of_its_time() {
+fn source_under_client_load_grants_reduced_share() {
     let mut fixture = Fixture::new(3);
     for _ in 0..5 {
         fixture.put("key", |write| write.w = Some(1));
@@ -243,7 +243,7 @@ fn a_source_with_clients_grants_only_a_part_of_its_time() {
 }
 
 #[test]
-fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
+fn key_written_after_scan_is_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 2..3, "ours");
     respond(&mut fixture, &pull, 1..4);
@@ -251,7 +251,7 @@ fn a_key_that_is_written_after_the_scan_is_not_known_absent() {
 }
 
 #[test]
-fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
+fn key_written_during_scan_is_not_assumed_absent() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk();
     write(&mut fixture, 2..3, "ours");
@@ -270,7 +270,7 @@ fn a_key_that_is_being_written_during_the_scan_is_not_known_absent() {
 }
 
 #[test]
-fn nothing_is_known_absent_after_a_failed_scan() {
+fn keys_are_not_assumed_absent_after_failed_scan() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..2, "ours");
     fixture.fails_scans = true;
@@ -280,7 +280,7 @@ fn nothing_is_known_absent_after_a_failed_scan() {
 }
 
 #[test]
-fn nothing_is_known_absent_beyond_the_end_of_a_scan() {
+fn keys_beyond_scan_end_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
     write(&mut fixture, 1..4, &"x".repeat(600_000));
     let pull = rescan(&mut fixture, &pull);
@@ -289,7 +289,7 @@ fn nothing_is_known_absent_beyond_the_end_of_a_scan() {
 }
 
 #[test]
-fn nothing_is_known_absent_after_the_watch_overflows() {
+fn keys_are_not_assumed_absent_after_watch_overflow() {
     let (mut fixture, pull) = start_rebuild();
     let last = TRACKED_KEYS_MAX as u64 + 1;
     write(&mut fixture, 1..last, "ours");
@@ -299,7 +299,7 @@ fn nothing_is_known_absent_after_the_watch_overflows() {
 }
 
 #[test]
-fn nothing_is_known_absent_in_a_gap() {
+fn keys_in_lost_range_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
     fixture.node.handle_gaps(vec![Gap {
         first: 2,
@@ -310,7 +310,7 @@ fn nothing_is_known_absent_in_a_gap() {
 }
 
 #[test]
-fn a_source_leaves_out_the_placements_that_are_not_wanted() {
+fn transfer_source_omits_excluded_placements() {
     let mut fixture = Fixture::new(3);
     write(&mut fixture, 1..2, "ours");
     for (replicas, rows) in [(2, 1), (3, 0)] {
@@ -326,7 +326,7 @@ fn a_source_leaves_out_the_placements_that_are_not_wanted() {
 }
 
 #[test]
-fn a_member_pulls_nothing_for_a_placement_without_a_bucket() {
+fn transfer_plan_skips_placements_without_buckets() {
     let config = moving_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
     let planned = |replicas| plan::ring_change(&config, node(4), &[Placement::new(replicas)]).len();
     assert!(2 * planned(1) < planned(3));
@@ -354,7 +354,7 @@ fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)
 }
 
 #[test]
-fn stalled_rebuild_reports_its_current_cause_and_no_time_left() {
+fn stalled_rebuild_reports_cause_and_no_eta() {
     let (mut fixture, _) = start_partial_rebuild();
     let time_left = |fixture: &Fixture| fixture.node.view().status().jobs[0].progress.seconds_left;
     assert!(time_left(&fixture).is_some());
@@ -410,7 +410,7 @@ fn restart(fixture: &mut Fixture) -> u64 {
 }
 
 #[test]
-fn a_rebuild_resumes_after_a_new_epoch_and_after_a_restart() {
+fn rebuild_resumes_after_new_epoch_and_restart() {
     let (mut fixture, pull) = start_partial_rebuild();
     let before = progress(&fixture);
     assert!(before.0 > 0);
@@ -422,7 +422,7 @@ fn a_rebuild_resumes_after_a_new_epoch_and_after_a_restart() {
 }
 
 #[test]
-fn a_cursor_passes_no_page_that_the_disk_has_refused() {
+fn transfer_cursor_stays_before_page_rejected_by_full_disk() {
     let (mut fixture, pull) = start_partial_rebuild();
     fixture.advance_ms(1_000);
     fixture.hold_disk();
@@ -437,7 +437,7 @@ fn a_cursor_passes_no_page_that_the_disk_has_refused() {
 }
 
 #[test]
-fn a_cursor_does_not_hold_for_another_directory_of_its_source() {
+fn transfer_restarts_when_source_directory_changes() {
     let (mut fixture, pull) = start_partial_rebuild();
     set_directory(
         &mut fixture,
@@ -450,7 +450,7 @@ fn a_cursor_does_not_hold_for_another_directory_of_its_source() {
 }
 
 #[test]
-fn a_cursor_does_not_hold_for_a_later_rebuild() {
+fn later_rebuild_ignores_old_checkpoint() {
     let (mut fixture, _) = start_partial_rebuild();
     let checkpoint = |fixture: &Fixture| {
         let mut meta = fixture.table(Table::Meta).into_iter();
@@ -482,7 +482,7 @@ fn toggle_bucket(fixture: &mut Fixture) {
 
 /// The drop joins ranges that the bucket's placement had kept apart.
 #[test]
-fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_dropped() {
+fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     let mut fixture = Fixture::new(3);
     toggle_bucket(&mut fixture);
     suspend(&mut fixture);
@@ -524,7 +524,7 @@ fn a_rebuild_resumes_without_gaps_after_the_last_bucket_of_a_placement_is_droppe
 }
 
 #[test]
-fn after_a_drop_and_a_restart_a_ring_change_pulls_exactly_what_is_missing() {
+fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     let mut fixture = Fixture::new(5);
     toggle_bucket(&mut fixture);
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2]));

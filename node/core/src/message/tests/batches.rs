@@ -38,7 +38,7 @@ fn write_of(bytes: usize) -> Message {
 }
 
 #[test]
-fn packed_messages_arrive_unchanged_and_in_order() {
+fn batched_messages_round_trip_in_order() {
     let sent: Vec<_> = samples()
         .into_iter()
         .flat_map(|sample| [write_of(1), sample])
@@ -49,7 +49,7 @@ fn packed_messages_arrive_unchanged_and_in_order() {
 }
 
 #[test]
-fn batches_have_their_golden_bytes() {
+fn batches_match_golden_bytes() {
     let mut bodies = Vec::new();
     for sample in samples() {
         if let [frame] = &frames([sample.clone(), sample])[..] {
@@ -64,7 +64,7 @@ fn batches_have_their_golden_bytes() {
 }
 
 #[test]
-fn a_frame_is_bounded_in_messages_and_bytes() {
+fn batch_frame_respects_message_and_byte_limits() {
     let counts = |sizes: &[usize]| -> Vec<usize> {
         let frames = frames(sizes.iter().copied().map(write_of));
         frames
@@ -78,7 +78,7 @@ fn a_frame_is_bounded_in_messages_and_bytes() {
 }
 
 #[test]
-fn a_cut_batch_is_refused_whole() {
+fn truncated_batch_is_rejected() {
     let mut frame = frames([write_of(1), write_of(2)]).remove(0);
     for end in (0..frame.body.len()).rev() {
         frame.body.truncate(end);

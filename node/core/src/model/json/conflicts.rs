@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn values_share_a_layer_unless_one_would_replace_the_other() {
+    fn conflict_layers_separate_values_of_overlapping_paths() {
         let found = layers(&[("/a", "1.10"), ("/a/b", "2 null"), ("/c~1~01", "[]")]);
         let expected = [
             r#"{"a":1.10,"c/~1":[]}"#,
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_document_can_hold_is_refused() {
+    fn conflict_layers_reject_bad_pointers_and_objects() {
         for field in [
             ("", "1"),
             ("a/b", "1"),

@@ -15,7 +15,7 @@ fn parse_error(text: &str) -> String {
 }
 
 #[test]
-fn the_examples_of_the_rfc_hold() {
+fn merge_patch_matches_rfc_7396_examples() {
     for [target, patch, result] in sample::RFC_EXAMPLES {
         let mut document = read(target).unwrap();
         merge_patch(&mut document, &read(patch).unwrap());
@@ -24,7 +24,7 @@ fn the_examples_of_the_rfc_hold() {
 }
 
 #[test]
-fn scalars_keep_their_text() {
+fn parse_preserves_scalar_text() {
     for scalar in [
         "1.10",
         "-0",
@@ -40,7 +40,7 @@ fn scalars_keep_their_text() {
 }
 
 #[test]
-fn a_refusal_says_why_and_where() {
+fn parse_error_reports_reason_and_position() {
     for (text, why, place) in [
         ("", "not JSON", "line 1 column 0"),
         ("{} x", "not JSON", "line 1 column 4"),
@@ -72,7 +72,7 @@ fn a_refusal_says_why_and_where() {
 }
 
 #[test]
-fn each_limit_is_exact() {
+fn parse_enforces_depth_name_and_field_limits() {
     let check = |limit: usize, why: &str, make: &dyn Fn(usize) -> String| {
         read(&make(limit)).unwrap();
         for beyond in [limit + 1, 50_000] {
@@ -101,7 +101,7 @@ fn each_limit_is_exact() {
 
 proptest! {
     #[test]
-    fn patches_do_what_another_library_does(
+    fn merge_patch_matches_json_patch_crate(
         mut theirs in sample::object(),
         patches in vec(sample::object(), 1..8),
     ) {
@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_text_is_read_as_serde_json_reads_it(
+    fn parse_agrees_with_serde_json_on_corrupt_text(
         document in sample::object(),
         changes in vec((any::<Index>(), prop::sample::select(&b"{}[],:\" 1\\"[..])), 1..3),
     ) {

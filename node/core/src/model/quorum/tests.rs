@@ -36,7 +36,7 @@ fn overlap(a: &Quorum, b: &Quorum) -> bool {
 }
 
 #[test]
-fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
+fn joint_quorum_scales_bucket_w_but_not_request_w() {
     let nodes: Nodes = (0..8).map(NodeId::new).collect();
     let bucket = BucketInfo {
         n: 3,
@@ -53,7 +53,7 @@ fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
 
 proptest! {
     #[test]
-    fn reads_overlap_writes_in_every_site_during_and_after_a_change_of_n(
+    fn read_and_write_quorums_overlap_when_n_changes(
         n in 1..=7_u8, new_n in 1..=7_u8, picks in any::<[u8; 4]>(),
     ) {
         let [r, w, pr, pw] = picks.map(|pick| 1 + pick % n);
@@ -74,7 +74,7 @@ proptest! {
     }
 
     #[test]
-    fn a_joint_write_overlaps_the_reads_of_both_rings(
+    fn joint_write_quorum_overlaps_reads_of_both_rings(
         old in 1..=u8::MAX, new in 1..=u8::MAX, spare in 0..3_u8, pick in any::<u8>(),
     ) {
         // `old` and `new` are bit sets of owners. The replication factor n may exceed the size of either.
@@ -95,13 +95,13 @@ proptest! {
     }
 
     #[test]
-    fn exactly_the_majorities_overlap_each_other(quorum in any_quorum()) {
+    fn quorum_overlaps_itself_iff_majority(quorum in any_quorum()) {
         let quorum = quorum.for_read_ring();
         prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
     }
 
     #[test]
-    fn more_votes_never_undo_a_quorum(quorum in any_quorum(), sets in any::<[u8; 4]>()) {
+    fn quorum_stays_met_with_more_votes(quorum in any_quorum(), sets in any::<[u8; 4]>()) {
         let [agreed, more, covered, more_covered] = sets;
         let few = nodes(covered);
         let many = nodes(covered | more_covered);
@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn all_answers_agree_with_each_other(quorum in any_quorum(), agreed in any::<u8>()) {
+    fn quorum_methods_agree_with_is_met(quorum in any_quorum(), agreed in any::<u8>()) {
         let is_met = quorum.is_met(in_set(agreed));
         prop_assert_eq!(quorum.votes_missing(in_set(agreed)) == 0, is_met);
         prop_assert_eq!(quorum.can_be_met(in_set(!agreed)), is_met);
@@ -128,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn non_owners_do_not_count_and_no_owner_counts_twice(
+    fn quorum_ignores_non_owners_and_duplicate_votes(
         quorum in any_quorum(), agreed in any::<u8>(),
     ) {
         let of_voters = quorum.is_met(|node| quorum.has_voter(node) && in_set(agreed)(node));
@@ -138,7 +138,7 @@ proptest! {
 }
 
 #[test]
-fn fallbacks_count_towards_w_but_not_towards_pw() {
+fn fallbacks_count_towards_w_but_not_pw() {
     let two = nodes(0b110);
     for usable_fallbacks in [SloppyFallbacks::Replacing(&two), SloppyFallbacks::Spare(&two)] {
         let short = |threshold| {
@@ -153,7 +153,7 @@ fn fallbacks_count_towards_w_but_not_towards_pw() {
 }
 
 #[test]
-fn each_ring_is_counted_by_its_own_size() {
+fn joint_quorum_caps_threshold_per_ring() {
     let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
     let shortfall = growing
         .shortfall(in_set(0b001), SloppyFallbacks::NONE)
@@ -165,7 +165,7 @@ fn each_ring_is_counted_by_its_own_size() {
 }
 
 #[test]
-fn a_key_without_owners_has_no_quorum() {
+fn quorum_without_owners_is_never_met() {
     for threshold in [Threshold::count(2, 0), Threshold::Half, Threshold::All] {
         assert!(!quorum(threshold, 0, 0).is_met(in_set(u8::MAX)));
     }

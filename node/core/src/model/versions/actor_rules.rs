@@ -94,14 +94,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_of_this_process_needs_no_new_one() {
+    fn restart_retires_only_actors_of_earlier_processes() {
         assert!(!predates_restart((7, 3), 7));
         assert!(predates_restart((6, 3), 7));
         assert!(!predates_restart((0, 0), 7), "no epoch at all is rule 2's business");
     }
 
     #[test]
-    fn a_context_that_knows_more_of_us_is_amnesia() {
+    fn newer_own_dot_in_context_requires_new_actor() {
         assert!(!lost_own_writes((7, 3), (7, 3)));
         assert!(lost_own_writes((7, 3), (7, 4)));
         assert!(lost_own_writes((7, 3), (8, 1)));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_knows_more_of_us_ends_our_epoch() {
+    fn newer_own_dot_from_replica_requires_new_actor() {
         assert!(has_newer_own_dot(None, (7, 1)));
         assert!(!has_newer_own_dot(None, (0, 0)));
         assert!(!has_newer_own_dot(Some((7, 1)), (7, 1)));

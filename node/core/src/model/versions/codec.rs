@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_varints_are_read_as_long_ones_are() {
+    fn varint_fast_path_matches_slow_path() {
         for bytes in (0..=u16::MAX).map(u16::to_le_bytes) {
             let mut short = Reader::new(&bytes);
             let mut long = Reader::new(&bytes);

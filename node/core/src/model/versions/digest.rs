@@ -46,7 +46,7 @@ mod tests {
     use crate::model::versions::tests::sample::{dot_allocator, put};
 
     #[test]
-    fn a_value_that_was_removed_makes_a_difference_and_remembered_ids_do_not() {
+    fn digest_changes_when_tombstone_is_added() {
         let mut dot_allocator = dot_allocator(1);
         let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
         let two = put(Some(&one), &mut dot_allocator, 2, &[], None);

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_are_in_the_order_of_time_and_then_of_count() {
+    fn timestamps_order_by_time_then_counter() {
         let timestamp = HlcTimestamp::at_ms(1_700_000_000_000);
         assert!(timestamp < timestamp.next());
         assert!(timestamp.next() < HlcTimestamp::at_ms(1_700_000_000_001));

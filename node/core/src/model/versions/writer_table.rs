@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_of_each_writer_stays_for_thirty_seconds() {
+    fn writer_table_keeps_last_op_per_writer_for_30_seconds() {
         use Retention::{Evicted, InTable, Replaced};
         let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
         let after = |ms, capacity| decide_retention(&unlisted, WRITER_RETENTION_MS + ms, capacity);
@@ -120,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_operation_that_was_dropped_looks_new(
+        fn evicted_op_is_never_mistaken_for_new(
             steps in prop::collection::vec((0..4_u64, 0..8_u16, 1..90_000_u64, 0..90_000_u64), 1..30),
         ) {
             let mut table = Vec::new();

@@ -137,7 +137,7 @@ const DERIVED_GAP: Gap = Gap {
 };
 
 #[test]
-fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times() {
+fn derived_table_tracks_records_despite_disk_full_errors() {
     let (mut fixture, outcomes) = node_with_table(1);
     fixture.is_disk_full = true;
     fixture.advance_ms(1_500);
@@ -160,7 +160,7 @@ fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times()
 }
 
 #[test]
-fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
+fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.advance_ms(1_500);
     assert_eq!(checked_row_count(&fixture), Some(2));
@@ -188,7 +188,7 @@ fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
 }
 
 #[test]
-fn a_table_is_invalid_on_disk_when_a_quarantine_ends_and_is_built_again() {
+fn derived_table_is_invalidated_and_rebuilt_after_quarantine() {
     let (mut fixture, _outcomes) = node_with_table(3);
     fixture.advance_ms(2_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
@@ -204,7 +204,7 @@ fn a_table_is_invalid_on_disk_when_a_quarantine_ends_and_is_built_again() {
 }
 
 #[test]
-fn a_page_from_before_a_loss_is_not_delivered() {
+fn derived_table_ignores_scan_from_before_data_loss() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.hold_disk();
     // The table reads that it has no rows to clear. Then it gets one, whose record is lost.

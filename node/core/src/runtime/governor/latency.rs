@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_is_in_the_bucket_that_begins_below_it() {
+    fn histogram_bucket_bounds_contain_latency() {
         for us in (0..5_000).chain([9_999, 100_000, 1_000_000, 10_000_000]) {
             let at = histogram_bucket(us);
             assert!(
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_is_half_as_long_again_as_usual() {
+    fn slow_threshold_is_150_percent_of_baseline() {
         let mut latency = RequestLatency::new();
         assert_eq!(latency.slow_threshold_us(0), SLOW_THRESHOLD_INITIAL_US);
         run_windows(&mut latency, 10, 0, true);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_a_hundred_is_too_many_and_fewer_are_not() {
+    fn overload_needs_more_than_one_percent_slow_requests() {
         let mut latency = RequestLatency::new();
         run_windows(&mut latency, 100, 0, true);
         for _ in 0..20 {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn two_slow_requests_decide_nothing() {
+    fn two_slow_outliers_are_not_overload() {
         let mut latency = RequestLatency::new();
         latency.observe(ms(100));
         latency.observe(ms(100));
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_usual_changes_little_at_a_time() {
+    fn baseline_latency_rises_gradually() {
         let mut latency = RequestLatency::new();
         run_windows(&mut latency, 1_000, 0, true);
         let before = latency.slow_threshold_us(0);

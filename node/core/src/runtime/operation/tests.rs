@@ -63,7 +63,7 @@ fn inputs_at(shared: &mut SharedState, operations: &mut Operations, time: Durati
 }
 
 #[test]
-fn an_operation_is_woken_when_it_wants_and_not_before() {
+fn operation_wakes_exactly_at_timeout() {
     let (mut shared, mut operations) = one_operation();
     assert_eq!(operations.next_timeout(), Some(Instant::START + 10 * MS));
     assert_eq!(inputs_at(&mut shared, &mut operations, 9 * MS), 0);
@@ -71,7 +71,7 @@ fn an_operation_is_woken_when_it_wants_and_not_before() {
 }
 
 #[test]
-fn an_operation_that_wants_to_be_woken_in_the_past_does_not_spin() {
+fn operation_with_past_timeout_does_not_spin() {
     let (mut shared, mut operations) = one_operation();
     assert_eq!(inputs_at(&mut shared, &mut operations, 20 * MS), 1);
     assert_eq!(operations.next_timeout(), Some(Instant::START + 21 * MS));
@@ -79,7 +79,7 @@ fn an_operation_that_wants_to_be_woken_in_the_past_does_not_spin() {
 }
 
 #[test]
-fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
+fn gc_epoch_and_cancel_reach_only_affected_operations() {
     let mut shared = shared(3);
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
@@ -94,7 +94,7 @@ fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
 }
 
 #[test]
-fn a_configuration_and_timeouts_reach_many_waiters_in_slices() {
+fn config_change_and_timeouts_wake_waiters_in_batches() {
     let mut shared = shared(3);
     let mut operations = Operations::default();
     let count = 3 * WAKE_BATCH_MAX as u64;
@@ -122,7 +122,7 @@ fn a_configuration_and_timeouts_reach_many_waiters_in_slices() {
 }
 
 #[test]
-fn an_operation_that_is_over_is_in_no_index() {
+fn finished_operation_leaves_all_indexes() {
     let (_, mut operations) = one_operation();
     assert_eq!(operations.handles_of_type::<CountingOp>(), [HANDLE].into());
     assert_eq!(operations.forwarded_count(), 1);
@@ -135,7 +135,7 @@ fn an_operation_that_is_over_is_in_no_index() {
 }
 
 #[test]
-fn a_cancelled_write_that_exists_already_goes_on_to_its_replicas() {
+fn write_cancelled_after_apply_is_still_replicated() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
@@ -148,7 +148,7 @@ fn a_cancelled_write_that_exists_already_goes_on_to_its_replicas() {
 }
 
 #[test]
-fn a_cancelled_write_that_has_not_begun_is_certainly_not_applied() {
+fn write_cancelled_before_apply_stores_nothing() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.retry = true);
@@ -160,7 +160,7 @@ fn a_cancelled_write_that_has_not_begun_is_certainly_not_applied() {
 }
 
 #[test]
-fn a_request_whose_answer_is_lost_ends_at_its_deadline() {
+fn read_without_responses_fails_at_deadline() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let get = fixture.get(&key, 3);

@@ -94,7 +94,7 @@ fn advance_timeouts(shared: &mut SharedState, timeouts: u32) {
 }
 
 #[test]
-fn many_readers_of_a_stale_key_share_one_message() {
+fn identical_read_repairs_share_one_message() {
     let mut shared = shared(3);
     for reader in 1..=3 {
         repair(&mut shared, &version(8), reader);
@@ -106,7 +106,7 @@ fn many_readers_of_a_stale_key_share_one_message() {
 }
 
 #[test]
-fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
+fn superseding_read_repair_includes_earlier_versions() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     repair(&mut shared, &version(9), 2);
@@ -119,7 +119,7 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
 }
 
 #[test]
-fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
+fn restarted_read_is_not_notified_of_earlier_repair() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let key = repair(&mut shared, &version(8), 2);
@@ -130,7 +130,7 @@ fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
 }
 
 #[test]
-fn a_lost_repair_is_repeated_for_the_next_reader() {
+fn lost_read_repair_is_resent_for_next_reader() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let first = sent_repairs(&mut shared);
@@ -140,7 +140,7 @@ fn a_lost_repair_is_repeated_for_the_next_reader() {
 }
 
 #[test]
-fn a_repair_without_an_answer_fails_in_the_end() {
+fn read_repair_without_response_expires() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     for (timeouts, expected) in [(7, &[][..]), (1, &[(1, false)])] {
@@ -153,7 +153,7 @@ fn a_repair_without_an_answer_fails_in_the_end() {
 }
 
 #[test]
-fn a_refused_repair_brings_nobody_up_to_date() {
+fn rejected_read_repair_reports_failure() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
@@ -163,7 +163,7 @@ fn a_refused_repair_brings_nobody_up_to_date() {
 }
 
 #[test]
-fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
+fn read_repair_is_not_resent_to_former_owner() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
@@ -188,7 +188,7 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
 }
 
 #[test]
-fn a_record_from_before_a_collection_is_not_sent_again() {
+fn read_repair_stops_after_tombstone_gc() {
     let mut shared = shared(3);
     let record_key = repair(&mut shared, &version(8), 1);
     let old = sent_repairs(&mut shared);
@@ -200,7 +200,7 @@ fn a_record_from_before_a_collection_is_not_sent_again() {
 }
 
 #[test]
-fn beyond_the_limit_the_next_read_has_to_repair() {
+fn read_repair_fails_beyond_concurrency_limit() {
     let mut shared = shared(3);
     shared.cluster.limits.repairs_max = 0;
     repair(&mut shared, &version(8), 1);
@@ -209,7 +209,7 @@ fn beyond_the_limit_the_next_read_has_to_repair() {
 }
 
 #[test]
-fn every_reader_hears_of_its_repair() {
+fn unmergeable_read_repairs_notify_every_reader() {
     let mut shared = shared(3);
     let one = put(None, &mut dot_allocator(8), 8, &[], Some("one"));
     let mut dot_allocator = dot_allocator(8);

@@ -41,7 +41,7 @@ fn reply(from: usize, id: RpcId, count: u64) -> Reply {
 }
 
 #[test]
-fn only_the_first_reply_of_a_node_that_was_asked_counts() {
+fn gather_ignores_duplicate_and_unrequested_replies() {
     let (mut shared, mut gather) = pending_round();
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
@@ -51,7 +51,7 @@ fn only_the_first_reply_of_a_node_that_was_asked_counts() {
 }
 
 #[test]
-fn a_reply_of_another_type_does_not_count() {
+fn gather_ignores_reply_of_wrong_type() {
     let (mut shared, gather) = pending_round();
     let mut other = reply(2, gather.id, 0);
     other.body = ReplyBody::Message(Message::Status { id: gather.id });
@@ -59,7 +59,7 @@ fn a_reply_of_another_type_does_not_count() {
 }
 
 #[test]
-fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
+fn gather_ignores_replies_from_earlier_rounds() {
     let (mut shared, mut gather) = pending_round();
     let cx = &mut shared.cx();
     let first = gather.id;
@@ -77,7 +77,7 @@ fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
 }
 
 #[test]
-fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
+fn gather_resends_with_backoff_until_response_is_recorded() {
     let (mut shared, mut gather) = pending_round();
     gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
@@ -95,7 +95,7 @@ fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
 }
 
 #[test]
-fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
+fn gather_resends_pending_call_after_stale_epoch() {
     let (mut shared, mut gather) = pending_round();
     gather.record(node(2), 0);
     for from in 2..=4 {
@@ -108,7 +108,7 @@ fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
 }
 
 #[test]
-fn a_restart_cancels_the_requests_and_the_timer() {
+fn gather_restart_cancels_calls_and_timer() {
     let (mut shared, mut gather) = pending_round();
     let now = shared.cluster.now.mono;
     let deadline = now + 5 * PAUSE;

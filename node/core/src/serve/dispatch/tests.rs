@@ -92,7 +92,7 @@ fn stale_epoch_count(fixture: &mut Fixture) -> usize {
 }
 
 #[test]
-fn a_request_needs_the_role_for_what_it_does() {
+fn request_without_required_role_is_denied() {
     let mut fixture = Fixture::new(3);
     let write = Request::Put(WriteRequest::default());
     let commit = RingRequest::Commit {
@@ -129,7 +129,7 @@ fn a_request_needs_the_role_for_what_it_does() {
 }
 
 #[test]
-fn a_write_that_arrives_late_may_have_been_applied_elsewhere() {
+fn late_write_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let now = fixture.now.wall_ms;
@@ -142,7 +142,7 @@ fn a_write_that_arrives_late_may_have_been_applied_elsewhere() {
 }
 
 #[test]
-fn a_retry_does_not_make_a_value_live_longer() {
+fn retry_does_not_extend_ttl() {
     let mut fixture = Fixture::new(1);
     let sent_ms = fixture.now.wall_ms - 5_000;
     let put = fixture.put("session", |write| {
@@ -158,7 +158,7 @@ fn a_retry_does_not_make_a_value_live_longer() {
 }
 
 #[test]
-fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
+fn node_without_cluster_time_rejects_only_ttl_writes() {
     let mut fixture = Fixture::new(3);
     for peer in [2, 3] {
         fixture.stop_peer(node(peer));
@@ -176,7 +176,7 @@ fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
 }
 
 #[test]
-fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
+fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.node.handle_host_status(HostStatus {
@@ -190,7 +190,7 @@ fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
 }
 
 #[test]
-fn a_refusal_names_the_limit_that_was_met() {
+fn overload_error_names_exceeded_limit() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.hold_disk();
@@ -205,7 +205,7 @@ fn a_refusal_names_the_limit_that_was_met() {
 }
 
 #[test]
-fn a_drained_node_serves_other_nodes_and_no_clients() {
+fn drained_node_serves_peers_but_rejects_clients() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let id = RpcId(1);
@@ -220,7 +220,7 @@ fn a_drained_node_serves_other_nodes_and_no_clients() {
 }
 
 #[test]
-fn a_write_that_the_network_delivers_twice_is_executed_once() {
+fn duplicated_forward_is_executed_once() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
@@ -229,7 +229,7 @@ fn a_write_that_the_network_delivers_twice_is_executed_once() {
 }
 
 #[test]
-fn only_a_replica_coordinates_a_write_that_was_handed_on() {
+fn non_replica_rejects_forwarded_write() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
@@ -238,7 +238,7 @@ fn only_a_replica_coordinates_a_write_that_was_handed_on() {
 }
 
 #[test]
-fn a_write_from_before_a_collection_is_sent_back() {
+fn forwarded_write_with_stale_gc_epoch_is_rejected() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let slot = slot_of(record_key(&fixture.node.shared.cluster, &key).token);
@@ -268,7 +268,7 @@ fn uuid_v7_at(time_ms: u64) -> Bytes {
 }
 
 #[test]
-fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
+fn write_with_old_op_id_date_reads_replicas_first() {
     for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
         let mut fixture = Fixture::new(3);
         let id = quorate_wire::WriterPool::default().begin(fixture.now.wall_ms - age_ms, || 1);
@@ -280,7 +280,7 @@ fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
 }
 
 #[test]
-fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
+fn slow_client_clock_does_not_shorten_ttl() {
     let mut fixture = Fixture::new(1);
     let op_id = uuid_v7_at(fixture.now.wall_ms - 120_000);
     let put = fixture.put("k", |write| {
@@ -294,7 +294,7 @@ fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
 }
 
 #[test]
-fn nobody_reads_contents_that_are_being_deleted() {
+fn reads_of_freed_bucket_generation_are_rejected() {
     let mut fixture = Fixture::new(3);
     let key = fixture.record_key("k");
     let get = fixture.get("k", 2);

@@ -96,7 +96,7 @@ mod tests {
     };
 
     #[test]
-    fn a_scan_that_a_trim_has_overtaken_gives_no_page() {
+    fn log_scan_overtaken_by_trim_is_rejected() {
         let bucket = BucketId(1);
         let Write::Put { value, .. } = store_trim_positions(&[(bucket, LogPosition(1, 5))].into()) else {
             panic!("floors are stored");

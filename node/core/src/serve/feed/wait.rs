@@ -523,7 +523,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_sort_key_of_a_range_has_its_common_prefix(mut keys in prop::array::uniform3("[ab]{0,4}")) {
+        fn all_sort_keys_in_range_share_common_prefix(mut keys in prop::array::uniform3("[ab]{0,4}")) {
             keys.sort();
             let [from, inside, to] = keys;
             let range = QueryRange { from: Some(from.into()), to: Some(to.into()), ..QueryRange::default() };

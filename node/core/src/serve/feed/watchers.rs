@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_many_widths_cost_a_write_few_searches() {
+    fn watcher_range_widths_are_rounded_to_bound_lookups() {
         let mut watchers = Watchers::default();
         for last in 0..4_096 {
             watchers.insert(
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_visits_only_its_own_watchers_among_thousands() {
+    fn write_visits_only_matching_watchers() {
         let item = |number| {
             key(
                 number,
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_wakes_only_the_pages_whose_prefix_its_name_has() {
+    fn write_wakes_only_watchers_with_matching_prefix() {
         let page = |number: u64| {
             let name = number.to_string();
             key(
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_renewed_watcher_outlives_its_lifetime() {
+    fn watcher_expires_unless_renewed() {
         let [renewed, other] = [1, 2].map(|operation| key(operation, 0, 0, None));
         let mut watchers = Watchers::default();
         watchers.insert(Instant::START, renewed, RpcId(1));

@@ -69,7 +69,7 @@ fn node_with_document() -> Fixture {
 }
 
 #[test]
-fn a_value_is_parsed_once_for_all_indexes_and_not_again_while_it_stays() {
+fn value_is_parsed_once_for_all_indexes() {
     let mut fixture = node_with_document();
     create_indexes(&mut fixture, "abcdefgh");
     assert_eq!(parses_and_entries(&fixture), (1, 8), "the build");
@@ -98,7 +98,7 @@ fn a_value_is_parsed_once_for_all_indexes_and_not_again_while_it_stays() {
 }
 
 #[test]
-fn cached_entries_do_not_hide_a_new_index() {
+fn cached_entries_do_not_hide_new_index() {
     let mut fixture = node_with_document();
     create_indexes(&mut fixture, "a");
     replace(&mut fixture, "second");
@@ -111,7 +111,7 @@ fn cached_entries_do_not_hide_a_new_index() {
 }
 
 #[test]
-fn a_query_checks_a_value_in_one_pass() {
+fn index_term_extraction_parses_value_once() {
     let index = IndexInfo {
         pointer: "/a".into(),
         ..IndexInfo::default()
@@ -143,7 +143,7 @@ fn half_built() -> Fixture {
 }
 
 #[test]
-fn a_build_goes_on_after_a_restart() {
+fn index_build_resumes_after_restart() {
     let mut fixture = half_built();
     let (_, done) = parses_and_entries(&fixture);
     let progress = fixture.node.view().status().building[0].progress;
@@ -156,7 +156,7 @@ fn a_build_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_later_index_does_not_use_the_cursor_of_an_earlier_one() {
+fn new_index_does_not_reuse_earlier_build_cursor() {
     let mut fixture = half_built();
     define_indexes(&mut fixture, "b");
     fixture.restart();

@@ -84,7 +84,7 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
 }
 
 #[test]
-fn a_copy_is_acknowledged_when_it_is_on_disk() {
+fn replica_acks_only_after_disk_write() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record = fixture.record(&key, "value");
@@ -97,7 +97,7 @@ fn a_copy_is_acknowledged_when_it_is_on_disk() {
 }
 
 #[test]
-fn a_copy_that_arrives_damaged_is_not_stored() {
+fn replica_rejects_record_corrupted_in_transit() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let mut record = fixture.record(&key, "value").to_vec();
@@ -108,7 +108,7 @@ fn a_copy_that_arrives_damaged_is_not_stored() {
 }
 
 #[test]
-fn two_values_under_one_dot_are_kept_apart() {
+fn replica_rejects_different_value_with_same_dot() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let one = fixture.record(&key, "one");
@@ -122,7 +122,7 @@ fn two_values_under_one_dot_are_kept_apart() {
 }
 
 #[test]
-fn an_unregistered_node_wants_to_get_the_copy_again() {
+fn unregistered_replica_responds_overloaded() {
     let mut fixture = Fixture::with_verdict(3, None);
     let key = fixture.key(true);
     let record = fixture.record(&key, "value");
@@ -131,7 +131,7 @@ fn an_unregistered_node_wants_to_get_the_copy_again() {
 }
 
 #[test]
-fn a_copy_from_before_a_collection_is_refused() {
+fn replica_rejects_record_with_stale_gc_epoch() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record = fixture.record(&key, "collected");
@@ -166,7 +166,7 @@ fn a_copy_from_before_a_collection_is_refused() {
 }
 
 #[test]
-fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
+fn late_replication_does_not_resurrect_dropped_bucket() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
@@ -190,7 +190,7 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
 }
 
 #[test]
-fn a_digest_leaves_large_values_out() {
+fn digest_omits_large_values() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record = fixture.record(&key, &"large".repeat(100));
@@ -205,7 +205,7 @@ fn a_digest_leaves_large_values_out() {
 }
 
 #[test]
-fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
+fn rebuilding_replica_marks_responses_suspect() {
     let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Rejected));
     let key = fixture.key(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
@@ -213,7 +213,7 @@ fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
 }
 
 #[test]
-fn copies_that_wait_for_one_hanging_read_are_limited_and_leave_room_for_other_keys() {
+fn writes_queued_behind_hung_read_do_not_starve_other_keys() {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.store_bytes_max = 8_000;
     let value = "v".repeat(600);

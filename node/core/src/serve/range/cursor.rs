@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_opens_only_whole_and_in_its_own_scope() {
+    fn cursor_decodes_only_intact_and_in_own_scope() {
         let listing = |seed, id| CursorScope::Listing {
             seed,
             bucket: BucketId(id),
@@ -121,7 +121,7 @@ mod tests {
 
     /// Consumers keep their cursors across upgrades.
     #[test]
-    fn the_cursor_of_a_feed_has_these_bytes() {
+    fn feed_cursor_matches_golden_bytes() {
         assert_eq!(
             CursorScope::Feed("a").encode_cursor(b"p")[..],
             *b"p\xfc\x37\xe4\x53\x47\xbc\xf1\xa4"

@@ -141,7 +141,7 @@ mod tests {
     };
 
     #[test]
-    fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
+    fn strong_recovery_needs_promises_from_all_other_owners() {
         let mut fixture = Fixture::new(3);
         fixture.store_raw("lock", Bytes::from_static(b"rotten"));
         fixture.get("lock", 1);

@@ -33,7 +33,7 @@ pub(super) fn list(fixture: &mut Fixture, limit: u32) -> u64 {
 }
 
 #[test]
-fn a_page_has_at_least_one_key_and_not_too_many() {
+fn listing_rejects_out_of_range_limit() {
     let mut fixture = Fixture::new(1);
     for limit in [0, KEYS_PAGE_MAX + 1] {
         let request = list(&mut fixture, limit);
@@ -42,14 +42,14 @@ fn a_page_has_at_least_one_key_and_not_too_many() {
 }
 
 #[test]
-fn a_listing_asks_only_some_nodes_of_a_large_cluster_at_a_time() {
+fn large_cluster_listing_limits_nodes_per_round() {
     let mut fixture = Fixture::new(12);
     list(&mut fixture, 10);
     assert!((2..=8).contains(&fixture.take_range_reads().len()));
 }
 
 #[test]
-fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
+fn listing_contacts_all_replicas_of_partition_with_large_n() {
     let mut fixture = Fixture::new(9);
     let config = fixture.config();
     let uuid = |_| NodeUuid::ANY;
@@ -76,7 +76,7 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
 }
 
 #[test]
-fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
+fn listing_does_not_skip_keys_after_short_replica_page() {
     let mut fixture = Fixture::new(3);
     let mut keys = ["a", "b", "c"];
     keys.sort_by_key(|key| fixture.record_key(key).token);
@@ -98,7 +98,7 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
 }
 
 #[test]
-fn explain_waits_for_the_hints_of_other_members() {
+fn explain_waits_for_hints_of_other_members() {
     let mut fixture = Fixture::new(3);
     let request = fixture.request(Request::Explain(ExplainRequest {
         sort: Bytes::new(),
@@ -142,7 +142,7 @@ fn maintenance_reply(fixture: &Fixture, request: u64) -> MaintenanceReply {
 }
 
 #[test]
-fn only_so_many_quarantined_records_are_dropped_at_one_time() {
+fn quarantine_discard_rejects_too_many_ids() {
     let mut fixture = Fixture::new(1);
     let most = discard(&mut fixture, QUARANTINE_ITEMS_MAX);
     maintenance_reply(&fixture, most);
@@ -151,7 +151,7 @@ fn only_so_many_quarantined_records_are_dropped_at_one_time() {
 }
 
 #[test]
-fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
+fn single_node_reports_converged_after_scan() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
     let request = fixture.request(
@@ -195,7 +195,7 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
 }
 
 #[test]
-fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
+fn verify_finds_missing_copies_and_misplaced_ones_if_ring_is_stable() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(true);
     let found = |fixture: &mut Fixture| {
@@ -211,7 +211,7 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
 }
 
 #[test]
-fn a_page_of_verify_ends_where_its_shortest_answer_has_ended() {
+fn verify_page_ends_at_shortest_response() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_with(|record_key, _| record_key.token < 1 << 60);
     let stop = |round: u32| Some(RecordKey::first(u64::MAX >> round).store_key());

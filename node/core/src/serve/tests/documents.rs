@@ -15,7 +15,7 @@ fn write(fixture: &mut Fixture, text: &'static str, change: impl FnOnce(&mut Wri
 }
 
 #[test]
-fn a_patch_whose_read_fails_goes_on_unless_it_has_promised_more() {
+fn patch_proceeds_after_failed_pre_read_unless_required() {
     for (text, w, sloppy, proceeds) in [
         (r#"{"a":1}"#, 1, false, true),
         (r#"{"a":null}"#, 1, false, true),
@@ -40,7 +40,7 @@ fn a_patch_whose_read_fails_goes_on_unless_it_has_promised_more() {
 }
 
 #[test]
-fn the_answer_to_a_patch_has_the_document_its_conflicts_and_the_number_of_new_fields() {
+fn patch_response_has_document_conflicts_and_new_field_count() {
     let mut fixture = with_bucket("document");
     for text in [r#"{"a":1}"#, r#"{"a":2}"#] {
         write(&mut fixture, text, |write| {

@@ -98,7 +98,7 @@ fn caught_up_cursor() -> (Fixture, Bytes) {
 }
 
 #[test]
-fn a_snapshot_lists_each_key_once_and_the_log_follows() {
+fn feed_snapshot_lists_each_key_once_then_follows_log() {
     let mut fixture = with_feed();
     for key in ["a", "b", "c"] {
         write(&mut fixture, key);
@@ -118,7 +118,7 @@ fn a_snapshot_lists_each_key_once_and_the_log_follows() {
 }
 
 #[test]
-fn a_log_stays_before_a_name_that_could_not_be_read() {
+fn feed_cursor_does_not_pass_key_whose_read_failed() {
     let (mut fixture, cursor) = caught_up_cursor();
     write(&mut fixture, "a");
     let request = request_page(&mut fixture, &cursor, 0);
@@ -130,7 +130,7 @@ fn a_log_stays_before_a_name_that_could_not_be_read() {
 }
 
 #[test]
-fn a_page_is_current_with_a_majority_of_the_logs_and_fails_without() {
+fn feed_page_needs_majority_of_logs() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 0);
     // The page of n3 is of another data directory than the cursor's.
@@ -151,7 +151,7 @@ fn a_page_is_current_with_a_majority_of_the_logs_and_fails_without() {
 }
 
 #[test]
-fn one_trimmed_log_makes_the_consumer_resync() {
+fn one_trimmed_log_forces_resync() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 0);
     let read = fixture.take_range_reads().remove(0);
@@ -160,7 +160,7 @@ fn one_trimmed_log_makes_the_consumer_resync() {
 }
 
 #[test]
-fn a_waiting_page_is_woken_by_a_write() {
+fn write_wakes_waiting_feed_request() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 4_000);
     respond_empty(&mut fixture);
@@ -195,7 +195,7 @@ fn start_waiter() -> (Fixture, u64) {
 }
 
 #[test]
-fn a_waiter_ignores_other_buckets_but_not_a_rebuild() {
+fn waiter_rewatches_after_rebuild_but_not_unrelated_bucket_change() {
     let (mut fixture, _) = start_waiter();
     let (peer, (id, _)) = take_watches(&mut fixture)[0];
     fixture.receive_from(peer, Message::Watching { id });
@@ -220,7 +220,7 @@ fn a_waiter_ignores_other_buckets_but_not_a_rebuild() {
 }
 
 #[test]
-fn a_waiter_watches_before_it_reads_and_reads_again_only_when_notified() {
+fn waiter_watches_before_reading_and_rereads_only_when_notified() {
     let (mut fixture, request) = start_waiter();
     assert_eq!(respond_to_fetches(&mut fixture), 0, "no majority watches yet");
     let (peer, (first, _)) = take_watches(&mut fixture)[0];

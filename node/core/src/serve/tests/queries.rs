@@ -98,7 +98,7 @@ fn sort_keys(fixture: &Fixture, request: u64) -> String {
 
 /// The two owners that agree may be the only ones that have a write which was never acknowledged.
 #[test]
-fn during_a_ring_change_an_item_that_the_next_ring_may_lack_is_read_with_a_get() {
+fn query_during_ring_change_gets_items_new_owners_may_lack() {
     let mut fixture = with_items("a");
     fixture.adopt(&moving_config(&fixture.config(), &[1, 4, 5]));
     let request = query(&mut fixture, |_| {});
@@ -108,7 +108,7 @@ fn during_a_ring_change_an_item_that_the_next_ring_may_lack_is_read_with_a_get()
 }
 
 #[test]
-fn only_the_items_on_which_owners_differ_are_read_with_a_get() {
+fn query_gets_only_items_on_which_owners_differ() {
     let mut fixture = with_items("abcd");
     let agreed = query(&mut fixture, |_| {});
     reply(&mut fixture, |_| {});
@@ -126,7 +126,7 @@ fn only_the_items_on_which_owners_differ_are_read_with_a_get() {
 }
 
 #[test]
-fn cursors_lead_through_a_range_in_both_directions() {
+fn query_cursors_paginate_in_both_directions() {
     let mut fixture = with_items("abcdefg");
     for (reverse, expected) in [(false, ["bc", "de", "f"]), (true, ["fe", "dc", "b"])] {
         let mut cursor = Some(Bytes::new());
@@ -147,7 +147,7 @@ fn cursors_lead_through_a_range_in_both_directions() {
 }
 
 #[test]
-fn rows_beyond_the_nearest_stop_are_asked_for_again() {
+fn query_refetches_rows_beyond_shortest_response() {
     let mut fixture = with_items("abcd");
     for (reverse, expected) in [(false, "abc"), (true, "dcb")] {
         let page = query(&mut fixture, |request| {
@@ -162,7 +162,7 @@ fn rows_beyond_the_nearest_stop_are_asked_for_again() {
 }
 
 #[test]
-fn a_query_that_runs_out_of_time_returns_what_it_has() {
+fn query_returns_partial_page_on_timeout() {
     let mut fixture = with_items("ab");
     let begun = query(&mut fixture, |_| {});
     reply(&mut fixture, stop_after_first_row);
@@ -174,7 +174,7 @@ fn a_query_that_runs_out_of_time_returns_what_it_has() {
 }
 
 #[test]
-fn another_owner_is_asked_for_one_that_refuses() {
+fn query_tries_another_owner_after_rejection() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
     let [first] = &fixture.take_range_reads()[..] else {
@@ -189,7 +189,7 @@ fn another_owner_is_asked_for_one_that_refuses() {
 }
 
 #[test]
-fn a_page_from_before_a_new_configuration_does_not_count() {
+fn query_ignores_page_from_before_config_change() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
     let early = fixture.take_range_reads().remove(0);
@@ -201,7 +201,7 @@ fn a_page_from_before_a_new_configuration_does_not_count() {
 }
 
 #[test]
-fn a_query_fails_at_once_if_too_many_owners_build_its_index() {
+fn query_fails_fast_while_too_many_owners_build_index() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     for read in fixture.take_range_reads() {
@@ -212,7 +212,7 @@ fn a_query_fails_at_once_if_too_many_owners_build_its_index() {
 }
 
 #[test]
-fn one_owners_entry_is_enough_for_a_hit_and_a_stale_entry_is_reported() {
+fn index_query_hits_on_one_owner_and_reports_stale_entries() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     let read = fixture.take_range_reads().remove(0);

@@ -90,7 +90,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
 }
 
 #[test]
-fn a_listing_gets_no_page_that_was_read_across_a_change_of_the_epoch() {
+fn listing_scan_across_epoch_change_is_rejected() {
     let mut fixture = Fixture::new(3);
     admin_requests::list(&mut fixture, 10);
     let read = fixture.take_range_reads().remove(0);
@@ -98,7 +98,7 @@ fn a_listing_gets_no_page_that_was_read_across_a_change_of_the_epoch() {
 }
 
 #[test]
-fn the_fence_alone_decides_whether_a_new_epoch_voids_a_page() {
+fn epoch_change_rejects_range_read_only_if_fenced() {
     let (mut fixture, reads) = quorum_reads();
     for mut read in reads
         .into_iter()
@@ -111,7 +111,7 @@ fn the_fence_alone_decides_whether_a_new_epoch_voids_a_page() {
 }
 
 #[test]
-fn records_that_are_lost_during_a_scan_do_not_look_absent() {
+fn records_lost_during_scan_are_reported_as_gap() {
     let (mut fixture, reads) = quorum_reads();
     let mut read_with_loss = |read: &ReadRange| {
         fixture.node.shared.cluster.gaps.clear();
@@ -140,7 +140,7 @@ fn records_that_are_lost_during_a_scan_do_not_look_absent() {
 }
 
 #[test]
-fn a_replica_answers_before_it_has_read_all_large_values() {
+fn listing_scan_stops_at_byte_limit() {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
     let value = "x".repeat(1 << 20);
@@ -158,7 +158,7 @@ fn a_replica_answers_before_it_has_read_all_large_values() {
 }
 
 #[test]
-fn a_page_of_items_has_rows_for_tombstones() {
+fn item_page_includes_tombstone_rows() {
     let (mut fixture, [_, items, _]) = quorum_reads();
     let deleted = put(None, &mut dot_allocator(9), 1, &[], None);
     fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
@@ -166,7 +166,7 @@ fn a_page_of_items_has_rows_for_tombstones() {
 }
 
 #[test]
-fn a_repeated_question_starts_no_second_scan() {
+fn duplicate_range_read_starts_no_second_scan() {
     let mut fixture = Fixture::new(3);
     let read = listing(&fixture);
     fixture.hold_disk();
@@ -182,7 +182,7 @@ fn a_repeated_question_starts_no_second_scan() {
 }
 
 #[test]
-fn listings_at_their_limit_stop_no_transfer() {
+fn listing_concurrency_limit_does_not_block_transfers() {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.scans_max = 1;
     let read = listing(&fixture);
@@ -203,7 +203,7 @@ fn listings_at_their_limit_stop_no_transfer() {
 }
 
 #[test]
-fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
+fn quarantine_page_excludes_other_metadata() {
     let mut fixture = Fixture::new(3);
     assert!(!fixture.table(Table::Meta).is_empty());
     assert_eq!(
@@ -217,7 +217,7 @@ fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
 
 /// A get would still answer with the older state.
 #[test]
-fn a_row_proves_nothing_while_its_write_is_not_reported_as_complete() {
+fn row_has_no_digest_while_write_is_in_flight() {
     let mut fixture = Fixture::new(3);
     let items = full_range_read(RangeKind::Items {
         collection: fixture.record_key("cart"),

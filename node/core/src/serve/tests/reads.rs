@@ -64,7 +64,7 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
 }
 
 #[test]
-fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
+fn session_read_after_vector_compaction_needs_all_replicas() {
     let (fixture, get) = read_after_compaction(false);
     assert_eq!(fixture.expect_read(get).siblings.len(), 1);
     let (fixture, get) = read_after_compaction(true);
@@ -72,7 +72,7 @@ fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
 }
 
 #[test]
-fn a_digest_confirms_the_local_record() {
+fn matching_digest_counts_towards_read_quorum() {
     let mut fixture = Fixture::new(3);
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
     fixture.store_raw("cart", record(&fixture.record_key("cart"), stored.clone()));
@@ -87,7 +87,7 @@ fn a_digest_confirms_the_local_record() {
 }
 
 #[test]
-fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
+fn get_is_rejected_while_large_records_exhaust_memory_limit() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
@@ -107,7 +107,7 @@ fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
 }
 
 #[test]
-fn a_flood_of_large_gets_leaves_room_for_other_requests() {
+fn large_get_flood_does_not_block_small_requests() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
@@ -121,7 +121,7 @@ fn a_flood_of_large_gets_leaves_room_for_other_requests() {
 }
 
 #[test]
-fn a_read_begins_again_only_if_its_own_slot_is_collected() {
+fn read_restarts_only_after_gc_in_own_slot() {
     let mut fixture = Fixture::new(3);
     fixture.get("cart", 2);
     take_fetches(&mut fixture);
@@ -179,7 +179,7 @@ fn with_suspect_record() -> (Fixture, VersionSet) {
 }
 
 #[test]
-fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
+fn recovery_does_not_count_empty_rebuilding_replica() {
     let (mut fixture, sent) = start_recovery();
     let state = ReplicaState::Present(fixture.record("cart", "old"));
     fixture.receive_from(sent[0].0, fetch_reply(sent[0].1, state));
@@ -191,7 +191,7 @@ fn a_replica_that_is_being_rebuilt_and_has_nothing_does_not_end_a_recovery() {
 }
 
 #[test]
-fn a_suspect_record_is_marked_and_sent_with_its_values() {
+fn suspect_record_is_flagged_and_never_sent_as_digest() {
     let (fixture, _) = with_suspect_record();
     let key = fixture.record_key("cart");
     let stored = crate::replica::LocalRecord::decode(&key, &fixture.read_raw("cart").unwrap());
@@ -209,7 +209,7 @@ fn a_suspect_record_is_marked_and_sent_with_its_values() {
 }
 
 #[test]
-fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
+fn record_stays_suspect_after_read_of_one_other_replica() {
     let (mut fixture, stored) = with_suspect_record();
     let get = fixture.get("cart", 1);
     let (from, id) = take_fetches(&mut fixture)[0];
@@ -219,7 +219,7 @@ fn a_read_of_one_other_replica_does_not_clear_a_suspect_record() {
 }
 
 #[test]
-fn a_read_of_all_other_replicas_repairs_a_suspect_record_once() {
+fn suspect_record_is_repaired_once_after_read_of_all_replicas() {
     let (mut fixture, stored) = with_suspect_record();
     let newer = put(Some(&stored), &mut dot_allocator(8), 2, &[], Some("eggs"));
     fixture.get("cart", 2);
@@ -232,7 +232,7 @@ fn a_read_of_all_other_replicas_repairs_a_suspect_record_once() {
 }
 
 #[test]
-fn a_read_repairs_the_replica_that_is_behind() {
+fn read_repairs_stale_replica() {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("cart", fixture.record("cart", "milk"));
     fixture.get("cart", 2);
@@ -260,7 +260,7 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
 }
 
 #[test]
-fn a_full_replica_counts_as_a_fallback_only_as_a_last_resort() {
+fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     let mut fixture = Fixture::new(3);
     let get = read_with_full_replica(&mut fixture, 0);
     assert!(
@@ -280,7 +280,7 @@ fn a_full_replica_counts_as_a_fallback_only_as_a_last_resort() {
 }
 
 #[test]
-fn a_node_that_is_being_rebuilt_does_not_answer_a_read_of_one_copy_alone() {
+fn rebuilding_node_does_not_serve_r1_read_alone() {
     let mut fixture = Fixture::new(3);
     fixture.adopt(&fixture.config().with_suspended(&[node(1)], String::new()));
     fixture.advance_ms(1_000);
@@ -290,7 +290,7 @@ fn a_node_that_is_being_rebuilt_does_not_answer_a_read_of_one_copy_alone() {
 }
 
 #[test]
-fn a_slow_local_disk_is_not_asked_again() {
+fn read_is_not_resubmitted_to_slow_local_disk() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.key_queue_max = 1;
     fixture.holds_reads = true;
@@ -306,7 +306,7 @@ fn a_slow_local_disk_is_not_asked_again() {
 }
 
 #[test]
-fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
+fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     let cluster = &fixture.node.shared.cluster;
@@ -324,7 +324,7 @@ fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
 }
 
 #[test]
-fn a_replica_with_an_old_gc_epoch_is_soon_asked_again_although_another_is_asked_too() {
+fn read_soon_retries_replica_with_stale_gc_epoch() {
     let mut fixture = Fixture::new(3);
     raise_gc_epoch(&mut fixture, "cart", 0);
     let get = fixture.get("cart", 2);

@@ -43,7 +43,7 @@ fn read(fixture: &mut Fixture, all_conflicts: bool) -> Version {
 }
 
 #[test]
-fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
+fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
     let fixture = &mut with_bucket("document");
     for value in ["1", "2"] {
         patch(fixture, nested_document(80, value), true);
@@ -71,7 +71,7 @@ fn an_oversized_record_can_be_read_and_shrunk_but_not_grown() {
 }
 
 #[test]
-fn small_patches_count_the_large_documents_that_they_read() {
+fn patch_pre_read_counts_towards_memory_limit() {
     let fixture = &mut with_bucket("document");
     patch(
         fixture,

@@ -15,7 +15,7 @@ fn slow_report(fixture: &mut Fixture) -> SlowReport {
 }
 
 #[test]
-fn a_write_names_the_one_replica_that_was_late() {
+fn slow_log_blames_late_replica() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(3));
     let id = fixture.take_replicates()[0].1;
@@ -35,7 +35,7 @@ fn a_write_names_the_one_replica_that_was_late() {
 }
 
 #[test]
-fn a_successful_write_does_not_name_a_silent_replica_that_it_did_not_need() {
+fn slow_log_ignores_unneeded_unresponsive_replica() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(2));
     let id = fixture.take_replicates()[0].1;
@@ -46,7 +46,7 @@ fn a_successful_write_does_not_name_a_silent_replica_that_it_did_not_need() {
 }
 
 #[test]
-fn a_write_names_the_disk_that_was_late() {
+fn slow_log_blames_late_disk() {
     let mut fixture = Fixture::new(1);
     fixture.hold_disk();
     let request = fixture.put("k", |_| ());
@@ -57,7 +57,7 @@ fn a_write_names_the_disk_that_was_late() {
 }
 
 #[test]
-fn a_read_that_its_client_cancels_at_once_is_no_failure() {
+fn slow_log_omits_immediately_cancelled_read() {
     let mut fixture = Fixture::new(3);
     let request = fixture.get("k", 3);
     fixture.cancel(request);
@@ -66,7 +66,7 @@ fn a_read_that_its_client_cancels_at_once_is_no_failure() {
 }
 
 #[test]
-fn a_replica_is_not_blamed_for_a_reply_after_the_read_quorum() {
+fn slow_log_ignores_reply_after_read_quorum() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.retry = true);
     let mut sent = take_fetches(&mut fixture);

@@ -115,7 +115,7 @@ fn respond_to_fetch(fixture: &mut Fixture, state: ReplicaState, accepted: bool, 
 }
 
 #[test]
-fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
+fn proposer_rejected_by_majority_soon_starts_higher_round() {
     let (mut fixture, key) = first_owner();
     fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     for (from, (id, request)) in paxos_requests(&mut fixture) {
@@ -136,7 +136,7 @@ fn strong_put(fixture: &mut Fixture, key: &str) -> u64 {
 }
 
 #[test]
-fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
+fn slow_local_proposal_is_retried_at_another_owner() {
     let (mut fixture, key) = first_owner();
     let put = strong_put(&mut fixture, &key);
     assert_eq!(paxos_requests(&mut fixture).len(), 2, "this node proposes");
@@ -153,7 +153,7 @@ fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
 }
 
 #[test]
-fn an_owner_that_cannot_propose_asks_another_one_at_once() {
+fn suspended_owner_forwards_strong_write_immediately() {
     let (mut fixture, key) = first_owner();
     let suspended = fixture.config().with_suspended(&[node(1)], String::new());
     fixture.adopt(&suspended);
@@ -164,7 +164,7 @@ fn an_owner_that_cannot_propose_asks_another_one_at_once() {
 }
 
 #[test]
-fn a_put_without_a_ttl_ends_the_ttl_of_the_key() {
+fn strong_put_without_ttl_clears_ttl() {
     let (mut fixture, key) = first_owner();
     let expiries = [Some(60_000), None].map(|ttl_ms| {
         let record = write(&mut fixture, &key, ttl_ms);
@@ -174,7 +174,7 @@ fn a_put_without_a_ttl_ends_the_ttl_of_the_key() {
 }
 
 #[test]
-fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
+fn strong_read_contacts_all_owners_before_write_back() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
@@ -188,7 +188,7 @@ fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
 }
 
 #[test]
-fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
+fn strong_read_overtaken_by_write_reproposes_immediately() {
     let (mut fixture, key) = first_owner();
     let record = write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
@@ -205,7 +205,7 @@ fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
 }
 
 #[test]
-fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
+fn strong_read_fetches_value_after_digests_agree() {
     let (mut writer, key) = first_owner();
     let whole = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
@@ -228,7 +228,7 @@ fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
 }
 
 #[test]
-fn during_a_ring_change_a_read_asks_the_owners_of_both_rings_at_once() {
+fn strong_read_contacts_both_rings_during_ring_change() {
     let (mut fixture, key) = first_owner();
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
     get(&mut fixture, &key);
@@ -243,7 +243,7 @@ fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
 }
 
 #[test]
-fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
+fn strong_tombstone_is_reproposed_once_after_failed_gc_vote() {
     let (mut fixture, key) = first_owner();
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
     fixture.request(Request::Delete(WriteRequest {
@@ -277,7 +277,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
 /// A node must not agree to garbage-collect a state from a ring epoch that it has not reached. The
 /// collection would block the Paxos rounds of that epoch.
 #[test]
-fn a_state_from_a_later_epoch_is_not_collected() {
+fn gc_vote_rejects_strong_state_from_later_epoch() {
     let (mut writer, key) = first_owner();
     let later = writer.config().with_directories(&[], String::new());
     writer.adopt(&later);
@@ -307,7 +307,7 @@ fn a_state_from_a_later_epoch_is_not_collected() {
 }
 
 #[test]
-fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
+fn proposal_behind_hung_disk_read_ends_at_deadline() {
     let (mut fixture, key) = first_owner();
     fixture.holds_reads = true;
     fixture.hold_disk();
@@ -337,7 +337,7 @@ fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
 }
 
 #[test]
-fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
+fn strong_read_returns_value_that_expires_during_consensus() {
     let (mut fixture, key) = first_owner();
     let record = write(&mut fixture, &key, Some(100));
     let get = get(&mut fixture, &key);
@@ -387,7 +387,7 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
 }
 
 #[test]
-fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
+fn repaired_state_is_accepted_unless_higher_round_was_promised() {
     let (fixtures, record_key) = repaired_acceptors();
     let accepted = fixtures.map(|fixture| {
         let stored = &fixture.table(Table::Objects)[0].1;
@@ -400,7 +400,7 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
 
 /// A query answers from rows with equal digests. The higher round may still replace a mere copy.
 #[test]
-fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
+fn strong_query_row_has_digest_only_if_accepted() {
     let (fixtures, record_key) = repaired_acceptors();
     let has_digest = fixtures.map(|mut fixture| {
         let kind = RangeKind::Items {
@@ -415,7 +415,7 @@ fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
 
 /// Only n2 has accepted a write. A get may answer what n1 and n3 agree on, but a feed passes n2's name.
 #[test]
-fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
+fn strong_feed_returns_state_at_least_as_new_as_notifier() {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
     let options = BucketOptions {
@@ -467,7 +467,7 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
 }
 
 #[test]
-fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
+fn strong_write_needs_majority_in_both_rings() {
     let (mut fixture, key) = first_owner();
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
     let put = strong_put(&mut fixture, &key);
@@ -495,7 +495,7 @@ fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
 }
 
 #[test]
-fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
+fn former_owner_hands_off_superseded_strong_state() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
     fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
@@ -507,7 +507,7 @@ fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
 }
 
 #[test]
-fn a_former_owner_deletes_a_bare_promise_without_a_handoff() {
+fn former_owner_deletes_bare_promise_without_handoff() {
     let (mut fixture, key) = first_owner();
     strong_put(&mut fixture, &key);
     fixture.advance_ms(10_000);

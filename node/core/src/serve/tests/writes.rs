@@ -22,7 +22,7 @@ fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
 }
 
 #[test]
-fn a_copy_counts_under_a_new_configuration_unless_its_directory_is_lost() {
+fn ack_survives_config_change_unless_replica_is_suspended() {
     let (mut fixture, holder) = put_with_two_of_three_acks();
     fixture.adopt(&fixture.config().with_directories(&[], String::new()));
     assert!(!is_sent_to(&mut fixture, holder));
@@ -32,7 +32,7 @@ fn a_copy_counts_under_a_new_configuration_unless_its_directory_is_lost() {
 }
 
 #[test]
-fn a_write_is_sent_again_only_if_its_own_slot_is_collected() {
+fn write_is_resent_only_after_gc_in_own_slot() {
     let (mut fixture, _) = put_with_two_of_three_acks();
     raise_gc_epoch(&mut fixture, "cart", 1);
     assert_eq!(fixture.take_replicates(), []);
@@ -55,7 +55,7 @@ fn put_with_hint() -> (Fixture, NodeId, NodeId) {
 }
 
 #[test]
-fn a_replica_that_refuses_gets_a_fallback_unless_it_is_only_overloaded() {
+fn rejecting_replica_gets_fallback_unless_overloaded() {
     for (limit, fallbacks) in [(Limit::Unregistered, 1), (Limit::KeyQueue, 0)] {
         let mut fixture = Fixture::new(4);
         fixture.put(&fixture.key(true), |write| write.w = Some(3));
@@ -71,14 +71,14 @@ fn a_replica_that_refuses_gets_a_fallback_unless_it_is_only_overloaded() {
 }
 
 #[test]
-fn a_fallback_whose_hint_counts_is_not_used_for_another_replica() {
+fn fallback_with_counted_hint_is_not_reused() {
     let (mut fixture, ..) = put_with_hint();
     fixture.advance_ms(5_000);
     assert_eq!(take_hints(&mut fixture), []);
 }
 
 #[test]
-fn a_fallback_that_becomes_a_replica_needs_a_copy_of_its_own() {
+fn fallback_promoted_to_replica_is_sent_record() {
     let (mut fixture, fallback, owner) = put_with_hint();
     let stays = |number: &usize| [node(1), fallback, owner].contains(&node(*number));
     let members: Vec<usize> = (1..=4).filter(stays).collect();
@@ -87,7 +87,7 @@ fn a_fallback_that_becomes_a_replica_needs_a_copy_of_its_own() {
 }
 
 #[test]
-fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
+fn coordinating_fallback_counts_own_hint_after_config_change() {
     let mut fixture = Fixture::new(7);
     let cluster = &fixture.node.shared.cluster;
     let key = fixture.key_with(|record_key, owners| {
@@ -117,7 +117,7 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
 }
 
 #[test]
-fn without_a_quorum_to_read_a_retry_goes_on_and_a_conditional_write_does_not() {
+fn failed_pre_read_fails_conditional_write_but_not_retry() {
     let (fixture, retry) = after_failed_read(|write| write.retry = true);
     fixture.expect_written(retry);
     let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);
@@ -126,7 +126,7 @@ fn without_a_quorum_to_read_a_retry_goes_on_and_a_conditional_write_does_not() {
 }
 
 #[test]
-fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
+fn strict_write_on_full_disk_is_overloaded_if_peers_are_down() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     stop_other_owners(&mut fixture, &key);
@@ -142,7 +142,7 @@ fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
 }
 
 #[test]
-fn many_siblings_are_reported_at_each_multiple_of_the_warning_level() {
+fn sibling_warning_fires_at_multiples_of_threshold() {
     let mut fixture = Fixture::new(1);
     fixture.delete("cart", None);
     for _ in 0..60 {
@@ -156,7 +156,7 @@ fn many_siblings_are_reported_at_each_multiple_of_the_warning_level() {
 }
 
 #[test]
-fn a_new_version_is_reported_with_its_own_stamp() {
+fn new_version_events_have_distinct_timestamps() {
     let mut fixture = with_bucket("lww");
     for _ in 0..2 {
         fixture.put("cart", |write| {
@@ -177,7 +177,7 @@ fn a_new_version_is_reported_with_its_own_stamp() {
 
 /// Another coordinator may have applied the write meanwhile, and a later write may have replaced it.
 #[test]
-fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
+fn lww_write_keeps_timestamp_after_slow_pre_read() {
     let mut fixture = with_bucket("lww");
     let slow = fixture.put("cart", |write| {
         write.bucket = "lww".to_owned();
@@ -213,7 +213,7 @@ fn hot_key(key_queue_max: usize) -> (Fixture, Vec<u64>) {
 }
 
 #[test]
-fn the_puts_of_a_hot_key_share_one_write_and_a_read_passes_them() {
+fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
     let (mut fixture, puts) = hot_key(100);
     let get = fixture.get("cart", 1);
     assert_eq!(fixture.expect_read(get).siblings.len(), 0);
@@ -232,7 +232,7 @@ fn the_puts_of_a_hot_key_share_one_write_and_a_read_passes_them() {
 }
 
 #[test]
-fn a_hot_key_with_a_full_queue_refuses_no_put() {
+fn hot_key_with_full_queue_rejects_no_put() {
     let (mut fixture, puts) = hot_key(10);
     fixture.release_disk();
     for put in puts {

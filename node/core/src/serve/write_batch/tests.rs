@@ -104,7 +104,7 @@ fn commands(fixture: &Fixture) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
+fn batch_costs_one_scan_one_write_and_two_calls_per_peer() {
     let mut fixture = cluster();
     let request = fixture.request(Request::WriteBatch(batch(256)));
     respond_to_lookups(&mut fixture, "");
@@ -119,7 +119,7 @@ fn a_page_takes_one_scan_one_write_and_two_calls_to_each_peer() {
 }
 
 #[test]
-fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_between() {
+fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
     let mut fixture = cluster();
     let records = (0..256)
         .map(|number| number.to_string())
@@ -158,7 +158,7 @@ fn a_replica_stores_a_page_without_reading_its_keys_and_keeps_a_write_that_came_
 }
 
 #[test]
-fn a_dense_range_takes_one_more_command() {
+fn batch_in_dense_key_range_costs_one_extra_read() {
     let mut fixture = cluster();
     for key in (128..1_000).map(|number| number.to_string()) {
         fixture.store_raw(&key, fixture.record(&key, "old"));
@@ -173,7 +173,7 @@ fn a_dense_range_takes_one_more_command() {
 }
 
 #[test]
-fn a_write_that_cannot_be_applied_is_skipped_alone() {
+fn batch_skips_only_inapplicable_writes() {
     let mut fixture = cluster();
     let mut batch = batch(7);
     batch.writes[1].key = "0".into();
@@ -189,7 +189,7 @@ fn a_write_that_cannot_be_applied_is_skipped_alone() {
 }
 
 #[test]
-fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
+fn batch_on_full_disk_needs_peer_quorum_for_each_key() {
     let mut fixture = cluster();
     fixture.is_disk_full = true;
     let request = fixture.request(Request::WriteBatch(batch(2)));
@@ -199,7 +199,7 @@ fn on_a_full_disk_each_key_needs_its_quorum_among_the_peers() {
 }
 
 #[test]
-fn nothing_is_written_without_a_read_quorum() {
+fn batch_without_read_quorum_writes_nothing() {
     let mut fixture = cluster();
     let request = fixture.request(Request::WriteBatch(batch(1)));
     fixture.advance_ms(1_100);
@@ -209,7 +209,7 @@ fn nothing_is_written_without_a_read_quorum() {
 }
 
 #[test]
-fn a_ring_change_ends_a_page() {
+fn ring_change_ends_batch_with_unknown_outcome() {
     let mut fixture = cluster();
     let request = fixture.request(Request::WriteBatch(batch(1)));
     respond_to_lookups(&mut fixture, "");

@@ -71,13 +71,13 @@ fn stored_bytes(records: &[Bytes]) -> usize {
 }
 
 #[test]
-fn a_small_sibling_does_not_store_the_large_one_again() {
+fn adding_small_sibling_does_not_rewrite_large_value() {
     let records = record_history([(100_000, true), (100, true)]);
     assert!(stored_bytes(&records) < 300);
 }
 
 #[test]
-fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
+fn hot_key_write_does_not_rewrite_all_op_ids() {
     let records = record_history(vec![(100, false); 3_000]);
     assert!(records[2_000].len() > 12_000);
     let each = stored_bytes(&records[2_000..]);
@@ -85,7 +85,7 @@ fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
 }
 
 #[test]
-fn a_lost_or_changed_piece_is_damage() {
+fn missing_or_altered_chunk_fails_checksum() {
     let record = &record_history([(100_000, true)])[0];
     let mut disk = Disk::default();
     disk.apply(replace(&[], record));
@@ -107,7 +107,7 @@ fn a_lost_or_changed_piece_is_damage() {
 }
 
 #[test]
-fn a_read_that_a_write_overtakes_returns_the_newer_record() {
+fn chunk_read_racing_with_write_returns_newer_record() {
     let records = record_history([(100_000, true), (100_000, false)]);
     let mut disk = Disk::default();
     disk.apply(replace(&[], &records[0]));
@@ -133,7 +133,7 @@ proptest! {
 
     /// All writes are in progress at once, and the disk refuses some of them.
     #[test]
-    fn the_disk_has_exactly_the_pieces_of_its_record(
+    fn rejected_writes_leave_no_missing_or_orphaned_chunks(
         steps in prop::collection::vec(
             (prop::sample::select(vec![10, 600, 40_000]), any::<bool>(), any::<bool>()),
             1..50,

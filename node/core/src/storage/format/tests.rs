@@ -129,7 +129,7 @@ fn with_header(flags: u8, body: &[u8]) -> Bytes {
 }
 
 #[test]
-fn a_record_keeps_its_bytes_for_ever() {
+fn records_match_golden_bytes() {
     let records = [golden(), golden_lww(), golden_strong(), golden_chunks()];
     assert_eq!(
         records.each_ref().map(|record| hex(&encode(&KEY, record))),
@@ -142,7 +142,7 @@ fn a_record_keeps_its_bytes_for_ever() {
 }
 
 #[test]
-fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
+fn delta_matches_golden_bytes_and_is_not_decoded_as_record() {
     let mut dot_allocator = sample::dot_allocator(1);
     let large = sample::put(None, &mut dot_allocator, 1, &[], Some(&"large".repeat(100)));
     let both = sample::put(Some(&large), &mut dot_allocator, 2, &[], Some("small"));
@@ -169,7 +169,7 @@ fn a_delta_keeps_its_bytes_for_ever_and_is_never_taken_for_a_record() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_truncation_is_noticed() {
+fn decode_detects_every_bit_flip_and_truncation() {
     for record in [golden(), golden_lww(), golden_strong(), golden_chunks()] {
         let bytes = encode(&KEY, &record);
         for bit in 0..bytes.len() * 8 {
@@ -184,7 +184,7 @@ fn every_flipped_bit_and_every_truncation_is_noticed() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
+fn decode_reports_unknown_format_version() {
     let mut bytes = encode(&KEY, &golden()).to_vec();
     bytes[1] = 9;
     let rejected = decode(&KEY, &Bytes::from(bytes));
@@ -192,7 +192,7 @@ fn a_newer_format_is_named() {
 }
 
 #[test]
-fn a_value_is_part_of_the_record_it_was_read_from() {
+fn decode_does_not_copy_values() {
     let bytes = encode(&KEY, &golden());
     let record = decode(&KEY, &bytes).unwrap();
     let mut values = record
@@ -204,7 +204,7 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
 }
 
 #[test]
-fn other_shapes_of_the_same_content_are_refused() {
+fn decode_rejects_non_canonical_encodings() {
     // The body of an empty record is three zeros: the counts of version vector entries, versions and
     // operations.
     assert_eq!(decode(&KEY, &with_header(0, &[0, 0, 0])), Ok(Record::default()));
@@ -234,7 +234,7 @@ fn other_shapes_of_the_same_content_are_refused() {
 }
 
 #[test]
-fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
+fn decode_rejects_incomplete_mode_state() {
     let timestamped = [&[0, 0, 0][..], &[9; 8]].concat();
     let strong = [&timestamped[..], &[0; 4]].concat();
     for (mode, body) in [
@@ -305,7 +305,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
 
 proptest! {
     #[test]
-    fn a_record_reads_back_as_it_was(
+    fn record_round_trips(
         record in record(),
         bucket: u64,
         key in prop::collection::vec(any::<u8>(), 0..40),
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_keeps_its_values_and_shares_them_with_its_bytes(before in record()) {
+    fn encode_reusing_buffer_shares_value_memory(before in record()) {
         let mut record = before.clone();
         let bytes = encode_reusing_buffer(&KEY, &mut record);
         prop_assert_eq!(&bytes, &encode(&KEY, &before));
@@ -326,7 +326,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_or_a_missing_end_is_noticed(
+    fn decode_detects_corruption_of_random_records(
         record in record(),
         at: prop::sample::Index,
         bit in 0..8_u8,
@@ -340,7 +340,7 @@ proptest! {
     }
 
     #[test]
-    fn the_record_of_another_key_or_bucket_is_damaged(
+    fn decode_rejects_record_of_other_key_or_bucket(
         record in record(),
         bucket: u64,
         other_bucket: u64,
@@ -357,14 +357,14 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_refused_and_never_panic(
+    fn decode_rejects_random_bytes(
         bytes in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         prop_assert!(decode(&KEY, &Bytes::from(bytes)).is_err());
     }
 
     #[test]
-    fn a_random_body_with_a_fitting_checksum_is_refused_or_canonical(
+    fn random_body_with_valid_checksum_is_rejected_or_canonical(
         body in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let bytes = with_header(0, &body);
@@ -374,7 +374,7 @@ proptest! {
     }
 
     #[test]
-    fn an_edited_body_with_a_fitting_checksum_is_refused_or_canonical(
+    fn edited_body_with_valid_checksum_is_rejected_or_canonical(
         record in record(),
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_goes_on_is_welcome() {
+    fn directory_with_continuous_history_is_accepted() {
         let mut incarnation_table = IncarnationTable::default();
         assert_eq!(
             incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1])),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_forgot_a_life_is_refused() {
+    fn rolled_back_or_cloned_directory_is_rejected() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 3]));
         // The data directory was rolled back to its second checkpoint, and then started twice.
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_is_another_and_the_old_one_does_not_return() {
+    fn directory_can_be_replaced_but_not_used_by_other_node() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1]));
         let other = NodeUuid::new(8);
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_opened_twice_before_it_was_heard_of_is_another() {
+    fn unknown_restarted_directory_is_accepted_until_table_is_full() {
         let mut incarnation_table = IncarnationTable::default();
         let announce = |incarnation_table: &mut IncarnationTable, uuid, boot| {
             let nonces: Vec<u64> = (1..=boot).collect();
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_tell_counts_too() {
+    fn merged_peer_entries_detect_rollback() {
         let mut one = IncarnationTable::default();
         let mut two = IncarnationTable::default();
         one.check_announcement(NODE, &announcement(UUID, 1, &[1, 2, 3]));
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_survives_its_bytes_and_damage_is_nothing() {
+    fn incarnation_table_round_trips_and_resets_if_corrupt() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1, 2, 3]));
         incarnation_table.check_announcement(NODE, &announcement(NodeUuid::new(u128::MAX - 5), 1, &[4]));
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_has_these_bytes() {
+    fn incarnation_table_matches_golden_bytes() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1, 2]));
         let bytes = incarnation_table.to_bytes();

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_that_were_one_agree_on_what_they_had_in_common() {
+    fn cloned_directories_share_only_earlier_incarnations() {
         let common = (1..=20).fold(Incarnations::default(), Incarnations::with_next);
         let one = common.with_next(100).with_next(101);
         let two = common.with_next(200);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn incarnations_survive_their_bytes() {
+    fn incarnations_round_trip() {
         let mut incarnations = Incarnations::default();
         for nonce in 0..20 {
             let mut out = BytesMut::new();

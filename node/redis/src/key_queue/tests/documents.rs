@@ -48,7 +48,7 @@ fn run_commands(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<R
 }
 
 #[test]
-fn commands_share_a_patch_of_the_fields_that_they_name() {
+fn batched_hsets_become_one_patch_of_named_fields() {
     let read = read_response(r#"{"a":"x","n":1.10}"#);
     let (writes, replies) = run_commands(&read, &["hset k a x b 1", "hlen k", "hset k b \""]);
     assert_eq!(replies, [1, 3, 0].map(Reply::Integer));
@@ -61,7 +61,7 @@ fn commands_share_a_patch_of_the_fields_that_they_name() {
 }
 
 #[test]
-fn removals_and_renewals_share_no_write() {
+fn hdel_and_expire_are_not_batched() {
     let read = read_response(r#"{"a":1,"b":2}"#);
     let commands = [
         "hdel k c",
@@ -85,7 +85,7 @@ fn removals_and_renewals_share_no_write() {
 }
 
 #[test]
-fn only_hset_goes_on_without_its_read() {
+fn only_hset_proceeds_when_read_is_unavailable() {
     let read = Response::Error(ErrorBody::new(ErrorCode::Unavailable, "no"));
     let (writes, replies) = run_commands(&read, &["hset k a 1", "hgetall k", "hdel k a"]);
     let down = Reply::Error("CLUSTERDOWN no".to_owned());
@@ -94,7 +94,7 @@ fn only_hset_goes_on_without_its_read() {
 }
 
 #[test]
-fn other_writes_and_binary_data_are_refused() {
+fn document_bucket_rejects_unsupported_and_binary_writes() {
     let words = ["name", "k", "1", "1"].map(Bytes::from);
     let accepted = COMMANDS.iter().filter(|command| command.writes());
     let accepted = accepted.filter(|command| DOCUMENTS.plan(command, &words).is_ok());

@@ -3,7 +3,7 @@
 use super::{TestKey, NOW_MS, call};
 
 #[test]
-fn a_lock_is_extended_and_released_by_its_owner_as_in_redis_py() {
+fn redis_py_lock_is_extended_and_released_only_by_holder() {
     let owned = "local owner = redis.call('get', KEYS[1])
         if not owner or owner ~= ARGV[1] then return 0 end ";
     let extend = format!(
@@ -22,7 +22,7 @@ fn a_lock_is_extended_and_released_by_its_owner_as_in_redis_py() {
 }
 
 #[test]
-fn a_lock_loops_over_its_keys_as_in_redlock() {
+fn redlock_script_works_only_with_one_key() {
     let source =
         "for _, name in ipairs(KEYS) do if redis.call('exists', name) == 1 then return 0 end end
         for _, name in ipairs(KEYS) do redis.pcall('set', name, ARGV[1], 'PX', ARGV[2]) end
@@ -36,7 +36,7 @@ fn a_lock_loops_over_its_keys_as_in_redlock() {
 }
 
 #[test]
-fn points_are_consumed_as_in_rate_limiter_flexible() {
+fn rate_limiter_flexible_script_consumes_points() {
     let source = "redis.call('set', KEYS[1], 0, 'EX', ARGV[2], 'NX')
         return {redis.call('incrby', KEYS[1], ARGV[1]), redis.call('pttl', KEYS[1])}";
     let mut key = TestKey::new();
@@ -46,7 +46,7 @@ fn points_are_consumed_as_in_rate_limiter_flexible() {
 }
 
 #[test]
-fn hits_are_counted_as_in_rate_limit_redis() {
+fn rate_limit_redis_script_counts_hits() {
     let source = r#"local hits, left = redis.call("INCR", KEYS[1]), redis.call("PTTL", KEYS[1])
         if left <= 0 or ARGV[1] == "1" then
           left = tonumber(ARGV[2])
@@ -60,7 +60,7 @@ fn hits_are_counted_as_in_rate_limit_redis() {
 }
 
 #[test]
-fn a_window_moves_as_in_limits() {
+fn limits_library_script_enforces_moving_window() {
     let source =
         "local now, most, span, wanted = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], ARGV[4]
         local oldest = redis.call('lindex', KEYS[1], most - wanted)

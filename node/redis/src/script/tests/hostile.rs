@@ -6,7 +6,7 @@ use super::{TestKey, KeyState, SOURCE_BYTES_MAX, Script, call, compile, assert_e
 use crate::script::sandbox;
 
 #[test]
-fn an_endless_script_ends_whatever_it_catches() {
+fn infinite_loop_is_aborted_despite_pcall() {
     assert_errors(
         r"
         while true do end => 5000000 steps; nothing was applied
@@ -21,7 +21,7 @@ fn an_endless_script_ends_whatever_it_catches() {
 }
 
 #[test]
-fn work_in_the_library_counts() {
+fn library_calls_count_towards_step_limit() {
     assert_errors(
         r"
         ('a'):rep(40):find(('a*'):rep(20) .. 'b') => steps
@@ -46,12 +46,12 @@ fn work_in_the_library_counts() {
 }
 
 #[test]
-fn a_comment_does_not_switch_the_optimizer_on() {
+fn optimize_comment_does_not_enable_optimizer() {
     assert!(eval("--!optimize 2\nreturn vector.create(1, 2, 3)").contains("nonexistent global"));
 }
 
 #[test]
-fn the_caller_can_stop_a_script() {
+fn deadline_aborts_script_and_rolls_back() {
     let polls = Cell::new(0);
     let is_late = move || polls.replace(polls.get() + 1) > 100;
     let endless = call(
@@ -65,7 +65,7 @@ fn the_caller_can_stop_a_script() {
 }
 
 #[test]
-fn code_without_calls_and_loops_can_be_stopped() {
+fn deadline_interrupts_straight_line_code() {
     for code in [
         "x = s + 1 ".repeat(1_000),
         "x = t[s] ".repeat(1_000),
@@ -86,7 +86,7 @@ fn code_without_calls_and_loops_can_be_stopped() {
 }
 
 #[test]
-fn checkpoints_keep_jumps_and_lines() {
+fn interrupt_checks_preserve_jumps_and_line_numbers() {
     let add = "n = n + 1\n".repeat(300);
     let source = format!(
         "local n = 0
@@ -104,7 +104,7 @@ fn checkpoints_keep_jumps_and_lines() {
 }
 
 #[test]
-fn strings_that_are_parsed_as_numbers_count() {
+fn string_to_number_coercion_counts_towards_step_limit() {
     let many = "local s, t = ('0'):rep(4e6), {} for i = 1, 7000 do t[i] = s end";
     for start in [
         "math.max(0",
@@ -118,7 +118,7 @@ fn strings_that_are_parsed_as_numbers_count() {
 }
 
 #[test]
-fn memory_is_limited() {
+fn script_memory_is_limited() {
     assert_errors(
         r"
         string.rep('a', 1e9) => 32 MiB of memory; nothing was applied
@@ -139,7 +139,7 @@ fn memory_is_limited() {
 }
 
 #[test]
-fn commands_and_replies_are_limited() {
+fn script_commands_and_replies_are_limited() {
     assert_errors(
         r"
         while true do redis.pcall('ping') end => 100000 commands
@@ -157,7 +157,7 @@ fn commands_and_replies_are_limited() {
 
 /// CVE-2022-0543.
 #[test]
-fn nothing_leads_out_of_the_sandbox() {
+fn sandbox_exposes_only_allowed_globals() {
     let names =
         eval("local t = {} for name in pairs(_G) do t[#t + 1] = name end table.sort(t) return t");
     assert_eq!(
@@ -180,7 +180,7 @@ fn nothing_leads_out_of_the_sandbox() {
 
 /// CVE-2015-4335.
 #[test]
-fn bytecode_is_refused() {
+fn precompiled_bytecode_is_rejected() {
     let luau = sandbox::compile(b"return 1").unwrap();
     for bytecode in [b"\x1bLuaQ".to_vec(), b"return 1\0 hidden".to_vec(), luau] {
         assert!(show(&Script::compile(bytecode.into()).unwrap_err()).contains("not bytecode"));
@@ -189,7 +189,7 @@ fn bytecode_is_refused() {
 
 /// CVE-2022-24735 and CVE-2025-46818.
 #[test]
-fn a_script_leaves_nothing_for_the_next() {
+fn script_state_does_not_leak_between_runs() {
     let attack = "local seen, count = {}, 0
         local function visit(value)
           local meta = getmetatable(value)
@@ -219,7 +219,7 @@ fn a_script_leaves_nothing_for_the_next() {
 
 /// CVE-2022-24834, CVE-2024-31449 and CVE-2025-46817.
 #[test]
-fn sizes_do_not_overflow() {
+fn huge_library_arguments_do_not_overflow() {
     assert_errors(
         r"
         local s, t = ('a'):rep(1e6), {} for i = 1, 5000 do t[i] = s end cjson.encode(t) => 16 MiB of JSON
@@ -239,7 +239,7 @@ fn sizes_do_not_overflow() {
 /// CVE-2025-49844 needed a collection of garbage while the parser ran. Here the compiler does not use the
 /// machine, and a script can neither call the collector nor be called by it.
 #[test]
-fn the_collector_runs_no_code_of_a_script() {
+fn lua_gc_runs_no_script_code() {
     assert_errors(
         r"
         collectgarbage() => nonexistent global
@@ -257,7 +257,7 @@ fn the_collector_runs_no_code_of_a_script() {
 }
 
 #[test]
-fn deep_recursion_is_an_error() {
+fn deep_recursion_fails_without_crash() {
     assert_errors(
         r"
         local function f() return 1 + f() end f() => stack overflow

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bounded_number_of_existing_buckets_have_labels() {
+    fn bucket_labels_are_bounded_and_only_for_existing_buckets() {
         let mut registry = Registry::default();
         let mut labels = BucketLabels::new(BucketFamilies::new(&mut registry));
         let read = |labels: &mut BucketLabels, bucket: &str| {

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_are_kept_or_on_their_way() {
+    fn partitions_count_as_stable_incoming_or_outgoing() {
         let old = NodeId::of_name("n1");
         let new = NodeId::of_name("n2");
         let uuid = |_| NodeUuid::new(1);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_received_only_rise_and_peers_that_left_are_forgotten() {
+    fn transfer_bytes_increase_and_departed_peers_lose_series() {
         let mut registry = Registry::with_prefix("quorate");
         let cluster = ClusterMetrics::new(&mut registry);
         let config = ClusterConfig::initial(ring(&["n1"], 64));

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_counted_by_itself() {
+    fn gossip_messages_are_counted_by_kind_and_direction() {
         let mut registry = Registry::default();
         let gossip = GossipMetrics::new(&mut registry);
         gossip.count_sent(&MessageKind::Ping(1));

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reports_of_two_nodes_add_up() {
+    fn load_reports_of_two_nodes_are_summed() {
         let fast = LoadHistory::new();
         let slow = LoadHistory::new();
         let error = |code| Response::Error(ErrorBody::new(code, ""));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_watcher_gets_the_earlier_reports_and_counts_each_once() {
+    fn new_watcher_counts_earlier_load_reports_once() {
         let (busy, watcher) = (LoadHistory::new(), LoadHistory::new());
         let (from, to) = (NodeId::new(1), NodeId::new(2));
         let [first, _] = [100, 101].map(|second| {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_percentile_is_wrong_by_at_most_an_eighth() {
+    fn percentile_error_is_at_most_one_eighth() {
         for micros in (3..16).flat_map(|power| [3_u64.pow(power), 2_u64.pow(power)]) {
             let mut times = LatencyHistogram::default();
             times.add(&[(bin_of(Duration::from_micros(micros)), 1)]);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_is_bounded_whatever_the_clocks_say() {
+    fn load_history_is_bounded_despite_clock_skew() {
         let load = LoadHistory::new();
         for second in (0..2_000).chain([u64::MAX]) {
             load.record_report(1_000, NodeId::new(1), &load.take_report(second));

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_with_a_fallback_and_a_read_with_siblings_are_counted() {
+    fn sloppy_writes_and_returned_siblings_are_counted() {
         let mut registry = Registry::default();
         let responses = ResponseMetrics::new(&mut registry);
         let written = WriteReply {

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_valid_and_sampled_traceparent_counts() {
+    fn traceparent_is_used_only_if_valid_and_sampled() {
         let trace = format!("{:032x}", 10);
         let span = format!("{:016x}", 11);
         let expected = TraceParent {

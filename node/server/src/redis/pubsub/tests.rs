@@ -65,7 +65,7 @@ fn message(channel: &str, payload: impl Into<Bytes>) -> PubSubMessage {
 }
 
 #[tokio::test]
-async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
+async fn message_reaches_each_active_subscription_once() {
     let channels = channels();
     let mut one = Subscriber::new(channels.clone());
     assert_eq!(run(&mut one, "unsubscribe"), ["unsubscribe Nil 0"]);
@@ -118,7 +118,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
 }
 
 #[test]
-fn subscriptions_beyond_a_limit_are_refused_as_a_whole() {
+fn subscribe_over_limit_is_rejected_atomically() {
     let channels = channels();
     let names: Vec<_> = (0..7_000).map(|number| number.to_string()).collect();
     let many = format!("subscribe {}", names.join(" "));
@@ -142,7 +142,7 @@ fn subscriptions_beyond_a_limit_are_refused_as_a_whole() {
 }
 
 #[tokio::test]
-async fn replies_that_are_not_written_count_as_unread() {
+async fn unwritten_replies_count_towards_subscriber_backlog() {
     let channels = channels();
     let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
     let mut unwritten = Vec::new();
@@ -155,7 +155,7 @@ async fn replies_that_are_not_written_count_as_unread() {
 }
 
 #[tokio::test]
-async fn a_full_node_disconnects_those_with_old_messages() {
+async fn full_backlog_disconnects_subscribers_with_oldest_messages() {
     let channels = channels();
     // One message for many subscribers counts once.
     let readers: Vec<_> = (0..100)
@@ -178,7 +178,7 @@ async fn a_full_node_disconnects_those_with_old_messages() {
 }
 
 #[test]
-fn costly_patterns_are_matched_on_another_thread() {
+fn expensive_patterns_are_matched_on_blocking_thread() {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {

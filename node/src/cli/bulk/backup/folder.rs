@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_private_and_the_drafts_of_a_killed_backup_are_removed() {
+    fn backup_files_are_private_and_temp_files_removed() {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();

@@ -514,7 +514,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_hides_only_the_older_entries_between_its_neighbours() {
+    fn lost_entries_invalidate_only_base_entries_in_their_range() {
         let layers = [("b?d", '2'), ("c?", '1'), ("abcde", '0')].map(|(keys, age)| {
             keys.bytes().map(move |key| {
                 let position = ((Token::of(0, "b", b"k"), usize::from(key)), Name::from("k"));
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_costs_no_other_line() {
+    fn oversized_line_does_not_affect_other_lines() {
         let long = [&vec![b'x'; 3 * BLOCK_BYTES_MAX][..], b"\n"].concat();
         let text = [&long[..], RECORD_START, &long[..], b"last\n"].concat();
         let kept = |bytes_max| -> Vec<bool> {

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_columns_are_told_from_a_key_and_its_value() {
+    fn header_detection_distinguishes_column_names_from_data() {
         for (text, is_header) in [
             ("Key\tValue\na\tb\n", true),
             ("user_id\tcity\r\nu1\tOslo\r\n", true),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn text_may_end_within_a_character_and_begin_like_a_snapshot() {
+    fn text_detection_allows_cut_utf8_and_redis_prefix() {
         assert!(is_text(b"k\t\xc3") && !is_text(b"k\t\xc3v") && !is_text(b"k\t\0"));
         assert!(!is_redis_snapshot(b"REDIS2026\tv\n"));
     }

@@ -569,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn a_json_line_is_kept_as_it_is_and_keyed_by_its_field() {
+    fn jsonl_line_is_stored_verbatim_under_key_field() {
         let text =
             b" {\"id\": \"a\\u00e9\"} \n\n{\"id\":7}\n{\"id\":null}\n[1]\n{\n{\"id\":\"\"}\n\
             {\"id\":\"much too long a line for it, really\"}\n{\"id\":\"z\"}";
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn only_other_json_gets_the_advice_to_select_a_key() {
+    fn key_option_is_suggested_only_for_non_export_json() {
         let error = |line: &str| parse_exported(line.as_bytes()).unwrap_err();
         assert_eq!(error(r#"{"key":"","siblings":[]}"#), "the key is empty");
         let bad_type = r#"{"key":"k","siblings":[{"value":"v","content_type":"a\nb"}]}"#;
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_a_key_with_the_digits_as_written() {
+    fn numeric_key_keeps_its_exact_digits() {
         let text = b"{\"id\":18446744073709551616}\n{\"id\":18446744073709551617}\n\
             {\"id\":-1.50}\n{\"id\":1e3}\n{\"id\":true}\n{\"id\":[1]}";
         let found = parse_all(LineFormat::Jsonl, text);
@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_finds_the_key_in_exports_of_mongodb_and_dynamodb() {
+    fn json_pointer_finds_mongodb_and_dynamodb_keys() {
         let mongodb = br#"{"_id":{"$oid":"65a1"},"a/b":7}"#;
         assert_eq!(field_of("/_id/$oid", mongodb).unwrap(), "65a1");
         assert_eq!(field_of("a/b", mongodb).unwrap(), "7");
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_becomes_a_number_with_all_its_digits_or_is_refused() {
+    fn number_cell_keeps_all_digits_or_is_rejected() {
         let long = "89490200001234567891";
         for (cell, json) in [
             (long, long),
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_row_ends_the_input_because_it_may_have_an_open_quote() {
+    fn oversized_csv_row_ends_input() {
         let long = "x".repeat(100);
         for rest in [
             format!("{long},\"\nc,3\n\""),
@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_csv_is_an_error_at_the_first_line_of_its_row() {
+    fn malformed_csv_reports_first_line_of_row() {
         for (text, expected) in [
             ("id,v\na,1\nb,\"x\nc,2\nd,\"y\"\ne,3\n", "a 3"),
             ("id,v\r\n\r\na,\"x\"y\r\n", "3"),
@@ -685,7 +685,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_csv_keeps_every_byte_of_its_fields() {
+    fn valid_csv_preserves_field_bytes() {
         for (text, value) in [
             (
                 "\u{feff}\"id\",v\r\na,\"x,\"\"y\"\"\r\n\r\n\"\r\n",
@@ -705,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_detected_from_a_slow_pipe_and_from_a_compressed_name() {
+    fn format_is_detected_for_slow_pipe_and_gz_name() {
         let pipe = BufReader::with_capacity(1, &b"id\tcity\n7\tOslo\n"[..]);
         assert!(detect::has_header(
             unzipped(Box::new(pipe)).unwrap().fill_buf().unwrap()
@@ -715,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tsv_line_is_split_at_its_first_tab() {
+    fn tsv_line_splits_at_first_tab() {
         let text = b"k\tv\tw\nno tab\n\tv\nk\t\n \n\xff\t\xfe\n";
         let mut found = parse_all(LineFormat::Tsv, text);
         let bytes = found.pop().unwrap().unwrap();
@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_order_mark_and_the_end_of_a_line_belong_to_no_key_and_no_value() {
+    fn byte_order_mark_and_line_endings_are_stripped() {
         let text = b"\xef\xbb\xbfk\tv\r\n\r\nl\ta\rb\tc\r\nm\tw\r";
         let expected = [
             Ok(pair("k", b"v")),
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_would_be_read_as_garbage_is_refused() {
+    fn utf16_duplicate_columns_and_bare_cr_are_rejected() {
         let tsv = LineFormat::Tsv;
         let jsonl = LineFormat::Jsonl;
         for (format, text, why) in [

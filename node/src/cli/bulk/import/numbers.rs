@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn padded_numbers_are_in_numeric_order() {
+    fn padded_sort_keys_are_in_numeric_order() {
         let key = |text: &str| padded_sort_key(text.as_bytes(), 3);
         let numbers = "-999 -10 -9 -1.55 -1.5 -1.05 -1 -0.5 0 0.05 .5 1 1.5 9 10 999.9";
         let keys: Vec<_> = numbers.split(' ').map(|text| key(text).unwrap()).collect();

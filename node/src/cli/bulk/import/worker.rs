@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_id_follows_from_bucket_key_and_line() {
+    fn op_id_depends_on_bucket_key_value_and_context() {
         let line = |key: &'static str, value: &'static str| ImportLine {
             number: 1,
             key: key.into(),

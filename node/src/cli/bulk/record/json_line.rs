@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_holds_every_byte_of_a_record() {
+    fn record_round_trips_through_json_line() {
         let sibling = |value: &'static [u8], expires_at_ms| BulkSibling {
             value: Bytes::from_static(value),
             content_type: (value == b"\xff").then(|| "image/png".parse().unwrap()),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_are_refused() {
+    fn malformed_record_lines_are_rejected() {
         for line in [
             r#"{"id":1}"#,
             r#"{"key":"k"}"#,

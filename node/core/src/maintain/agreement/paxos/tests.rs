@@ -193,7 +193,7 @@ fn run_histories(count: u64, storage: VoterStorage) -> (u64, u64) {
 }
 
 #[test]
-fn no_epoch_gets_two_values_in_any_of_many_histories() {
+fn paxos_chooses_at_most_one_value_per_epoch() {
     let (decided, forked) = run_histories(20_000, VoterStorage::Durable);
     assert_eq!(forked, 0);
     assert!(
@@ -203,13 +203,13 @@ fn no_epoch_gets_two_values_in_any_of_many_histories() {
 }
 
 #[test]
-fn voters_that_forget_their_promises_are_caught() {
+fn model_detects_fork_when_voters_lose_promises() {
     let (_, forked) = run_histories(20_000, VoterStorage::Volatile);
     assert!(forked > 0, "the model cannot see a fork");
 }
 
 #[test]
-fn any_damage_to_a_memory_is_noticed() {
+fn acceptor_decoding_detects_bit_flips_and_truncation() {
     let mut acceptor = Acceptor::new(7);
     let ballot = Ballot {
         round: 3,

@@ -104,7 +104,7 @@ fn is_comparable(fixture: &Fixture) -> bool {
 }
 
 #[test]
-fn a_drop_reads_only_its_bucket_and_keeps_the_trees() {
+fn bucket_drop_scans_only_its_bucket_and_keeps_merkle_trees() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
     assert_trees_match_records(&fixture);
@@ -117,7 +117,7 @@ fn a_drop_reads_only_its_bucket_and_keeps_the_trees() {
 }
 
 #[test]
-fn a_drop_goes_on_after_a_restart() {
+fn bucket_drop_resumes_after_restart() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
     fixture.hold_disk();
@@ -140,7 +140,7 @@ fn a_drop_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_stored_leaf_includes_no_bucket_that_the_seal_lacks() {
+fn stored_leaf_hash_excludes_buckets_missing_from_seal() {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
         catalogue
@@ -170,7 +170,7 @@ fn a_stored_leaf_includes_no_bucket_that_the_seal_lacks() {
 }
 
 #[test]
-fn a_drop_deletes_later_what_a_full_disk_has_refused() {
+fn bucket_drop_retries_deletes_after_full_disk() {
     let (mut fixture, small) = with_two_buckets();
     drop_small(&mut fixture);
     fixture.is_disk_full = true;
@@ -182,7 +182,7 @@ fn a_drop_deletes_later_what_a_full_disk_has_refused() {
 }
 
 #[test]
-fn a_listing_and_an_index_build_read_only_their_bucket() {
+fn listing_and_index_build_scan_only_their_bucket() {
     let (mut fixture, bucket) = with_two_buckets();
     let kind = RangeKind::Keys {
         bucket,
@@ -203,7 +203,7 @@ fn a_listing_and_an_index_build_read_only_their_bucket() {
 }
 
 #[test]
-fn the_refill_of_a_small_bucket_pulls_no_other() {
+fn refill_pulls_only_affected_bucket() {
     let (mut fixture, small) = with_two_buckets();
     let bucket = Some(small);
     fixture.node.handle_gaps(vec![Gap {

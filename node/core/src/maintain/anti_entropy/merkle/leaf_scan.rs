@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_moves_and_in_the_direction_of_causality() {
+    fn diff_pulls_and_pushes_by_version_vector_order() {
         let ours = [
             entry(1, &[(1, 1)], 1),
             entry(2, &[(1, 1)], 2),
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_pages_list_the_same_keys_with_few_commands_and_little_waste() {
+    fn multi_leaf_pages_list_same_keys_with_fewer_scans() {
         for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
             let leaves: Vec<u32> = (0..2_000).step_by(step).collect();
             for corrupt in [700, 701, 5_000] {
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn two_unreadable_records_cannot_help_each_other() {
+    fn diff_skips_record_unreadable_on_both_replicas() {
         let diff = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
         assert_eq!(diff.keys, 0);
     }

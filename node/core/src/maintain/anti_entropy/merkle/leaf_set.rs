@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(changes in prop::collection::vec((0_u32..200, any::<bool>()), 0..200)) {
+        fn leaf_set_matches_btree_set(changes in prop::collection::vec((0_u32..200, any::<bool>()), 0..200)) {
             let mut set = LeafSet::default();
             let mut model = BTreeSet::new();
             for (leaf, is_in) in changes {

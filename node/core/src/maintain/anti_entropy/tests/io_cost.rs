@@ -30,7 +30,7 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
 }
 
 #[test]
-fn pushed_records_share_their_reads_and_writes() {
+fn pushed_records_are_read_and_written_in_batches() {
     let mut fixture = Fixture::new(3);
     fixture.store_log = Some(Vec::new());
     push(&mut fixture, (0..1_024).map(|number| number << 50));
@@ -42,7 +42,7 @@ fn pushed_records_share_their_reads_and_writes() {
 }
 
 #[test]
-fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
+fn pushes_to_fast_peer_are_pipelined() {
     let mut fixture = Fixture::new(3);
     push(&mut fixture, (0..4_096).map(|number| number << 43));
     let mut pending = vec![run_until_transfer(&mut fixture, None, false)];
@@ -77,7 +77,7 @@ fn several_pages_are_on_their_way_to_a_replica_that_answers_quickly() {
 }
 
 #[test]
-fn each_level_of_the_tree_divides_the_reads_of_a_repair_by_sixteen() {
+fn each_tree_level_cuts_repair_reads_sixteenfold() {
     let mut fixture = Fixture::new(3);
     push(&mut fixture, (0..512).map(|number| number << 35));
     for (deepens_at, expected) in [([4, 4], 512), ([3, 4], 32), ([3, 3], 2), ([4, 4], 512)] {
@@ -106,7 +106,7 @@ fn each_level_of_the_tree_divides_the_reads_of_a_repair_by_sixteen() {
 }
 
 #[test]
-fn leaves_are_not_listed_for_another_epoch() {
+fn leaf_listing_is_rejected_for_other_ring_epoch() {
     let mut fixture = Fixture::new(3);
     let body = TreeMessage::AskLeaves {
         epoch: RingEpoch::new(99),

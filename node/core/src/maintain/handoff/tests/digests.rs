@@ -45,7 +45,7 @@ fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
 }
 
 #[test]
-fn a_page_that_all_owners_have_is_neither_sent_nor_read_again() {
+fn matching_digests_delete_batch_without_sending_or_rereading() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
     assert_eq!(reads.len(), 3);
@@ -62,7 +62,7 @@ fn a_page_that_all_owners_have_is_neither_sent_nor_read_again() {
 }
 
 #[test]
-fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
+fn digest_mismatch_sends_only_differing_record_to_that_owner() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
     confirm_digests(&mut fixture, &reads[1..]);
@@ -77,7 +77,7 @@ fn only_a_record_that_differs_is_sent_and_only_to_its_owner() {
 }
 
 #[test]
-fn a_scan_that_stops_early_continues_with_the_next_partition() {
+fn truncated_digest_scan_resumes_at_next_partition() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
     confirm_digests(&mut fixture, &reads[1..]);
@@ -93,7 +93,7 @@ fn a_scan_that_stops_early_continues_with_the_next_partition() {
 }
 
 #[test]
-fn a_scan_that_stops_inside_a_later_partition_causes_no_record_to_be_sent() {
+fn digest_scan_truncated_in_later_partition_sends_no_records() {
     for scanned in 100..104 {
         let mut fixture = former_owner("value");
         let reads = fixture.take_range_reads();
@@ -109,7 +109,7 @@ fn a_scan_that_stops_inside_a_later_partition_causes_no_record_to_be_sent() {
 }
 
 #[test]
-fn no_digest_crosses_a_ring_change() {
+fn ring_change_invalidates_pending_digests() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3]));
@@ -130,7 +130,7 @@ fn replicate(fixture: &mut Fixture, key: RecordKey) {
 }
 
 #[test]
-fn a_record_that_is_written_after_the_scan_stays() {
+fn cleanup_keeps_record_written_after_scan() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
     let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
@@ -146,7 +146,7 @@ fn a_record_that_is_written_after_the_scan_stays() {
 }
 
 #[test]
-fn an_owner_confirms_only_what_has_moved_to_it_and_is_synced() {
+fn owner_digest_covers_only_moved_and_synced_records() {
     let mut fixture = Fixture::new(5);
     let moved =
         fixture.key_with(|_, owners| owners.contains(&node(1)) && !owners.contains(&node(2)));

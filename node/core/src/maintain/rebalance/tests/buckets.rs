@@ -39,7 +39,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
 }
 
 #[test]
-fn the_same_change_by_another_node_is_not_taken_for_ours() {
+fn identical_change_by_other_node_is_not_reported_as_success() {
     assert_eq!(race_bucket_drop(0), "unknown_bucket");
     assert_eq!(race_bucket_drop(1), "unknown_bucket");
     assert_eq!(race_bucket_drop(2), "unknown_outcome");
@@ -64,7 +64,7 @@ fn new_bucket_replicas(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> 
 }
 
 #[test]
-fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
+fn replication_factor_may_exceed_node_count() {
     assert_eq!(new_bucket_replicas(1, None), Ok(3));
     assert_eq!(new_bucket_replicas(1, Some(1)), Ok(1));
     assert_eq!(new_bucket_replicas(1, Some(3)), Ok(3));
@@ -72,7 +72,7 @@ fn a_bucket_may_have_more_replicas_than_the_ring_has_nodes() {
 }
 
 #[test]
-fn a_change_waits_for_a_live_node_outside_the_ring() {
+fn bucket_change_waits_for_live_nonmember() {
     let mut fixture = Fixture::new(1);
     let shared = &mut fixture.node.shared;
     shared.cluster.add_peer(&mut shared.out, member(2));
@@ -105,7 +105,7 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
 }
 
 #[test]
-fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
+fn bucket_change_is_confirmed_once_config_is_durable() {
     let mut fixture = Fixture::new(3);
     let mut catalogue = Catalogue::initial(3);
     catalogue

@@ -15,14 +15,14 @@ use crate::{
 };
 
 #[test]
-fn a_new_cluster_is_at_the_newest_version_when_it_is_ready() {
+fn new_cluster_starts_at_newest_version() {
     let fixture = Fixture::new(3);
     assert_eq!(fixture.config().version, ClusterVersion::NEWEST);
     assert!(fixture.read(Table::Meta, META_VERSION_KEY).is_some());
 }
 
 #[test]
-fn a_node_stops_serving_if_any_part_of_the_configuration_is_unreadable() {
+fn node_stops_serving_on_unreadable_config() {
     let changes: [fn(&ClusterConfig) -> ClusterConfig; 3] = [
         |config| config.with_access(vec![0xc1]),
         |config| config.with_buckets(vec![0xc1], String::new()),
@@ -52,7 +52,7 @@ fn a_node_stops_serving_if_any_part_of_the_configuration_is_unreadable() {
 }
 
 #[test]
-fn corrupt_state_that_can_be_recomputed_is_reported() {
+fn corrupt_scrub_checkpoint_is_reported() {
     let mut fixture = Fixture::new(3);
     fixture.write(vec![Write::meta(
         META_SCRUB_KEY,
@@ -67,7 +67,7 @@ fn corrupt_state_that_can_be_recomputed_is_reported() {
 }
 
 #[test]
-fn a_lone_founder_reports_no_unfinished_upgrade() {
+fn lone_initial_member_reports_no_unfinished_upgrade() {
     let mut fixture = Fixture::with_verdict(3, None);
     let request = fixture.request(Request::Status);
     fixture.advance_ms(5_000);

@@ -55,7 +55,7 @@ fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
 }
 
 #[test]
-fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
+fn new_owner_pulls_from_all_old_owners_except_dead() {
     for dead in [None, Some(node(5))] {
         let mut fixture = Fixture::new(5);
         let before = fixture.config().ring;
@@ -78,7 +78,7 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
 }
 
 #[test]
-fn a_source_that_goes_down_holds_up_no_transfer_from_the_others() {
+fn down_source_does_not_block_other_transfers() {
     let mut fixture = Fixture::new(5);
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     let stalled = fixture.take_range_reads().remove(0);
@@ -101,7 +101,7 @@ fn claimed_count(pull: &SentRead) -> usize {
 }
 
 #[test]
-fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
+fn later_sources_skip_already_transferred_records() {
     let mut fixture = Fixture::new(5);
     let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = fixture.key_with(|record_key, owners| {
@@ -129,7 +129,7 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
 }
 
 #[test]
-fn an_old_owner_leaves_out_what_the_new_one_holds() {
+fn transfer_omits_records_receiver_already_has() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
@@ -152,7 +152,7 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
 }
 
 #[test]
-fn a_node_of_another_site_gets_no_record_that_it_does_not_own_even_if_it_asks() {
+fn transfer_sends_no_unowned_records_to_remote_site() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     fixture.put(&key, |write| write.w = Some(1));
@@ -175,7 +175,7 @@ fn a_node_of_another_site_gets_no_record_that_it_does_not_own_even_if_it_asks() 
 }
 
 #[test]
-fn reads_follow_when_every_member_has_its_data() {
+fn read_switch_waits_for_all_transfers() {
     let mut fixture = Fixture::new(3);
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     fixture.serve_transfers(&[]);
@@ -200,7 +200,7 @@ fn reads_follow_when_every_member_has_its_data() {
 }
 
 #[test]
-fn a_copy_that_was_planned_before_a_change_is_refused_where_data_moves() {
+fn stale_epoch_write_is_rejected_only_for_moving_keys() {
     let mut fixture = Fixture::new(5);
     let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
     let before = fixture.config().epoch;
@@ -213,7 +213,7 @@ fn a_copy_that_was_planned_before_a_change_is_refused_where_data_moves() {
 }
 
 #[test]
-fn a_copy_that_a_change_has_overtaken_is_not_acknowledged() {
+fn write_overtaken_by_ring_change_is_not_acknowledged() {
     let mut fixture = Fixture::new(5);
     let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = key(&fixture, &config, true);
@@ -226,7 +226,7 @@ fn a_copy_that_a_change_has_overtaken_is_not_acknowledged() {
 }
 
 #[test]
-fn a_message_from_a_later_configuration_waits_until_that_is_known() {
+fn newer_epoch_message_waits_for_config() {
     let mut fixture = Fixture::new(3);
     let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = fixture.key(true);
@@ -260,7 +260,7 @@ fn former_owner() -> (Fixture, String) {
 }
 
 #[test]
-fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
+fn cleanup_rereads_record_rejected_for_stale_gc_epoch() {
     let (mut fixture, _) = former_owner();
     let (owner, id) = fixture.take_handoffs()[0];
     let verdict = WriteAck::Overloaded(Limit::GcEpoch);
@@ -273,7 +273,7 @@ fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
 }
 
 #[test]
-fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
+fn former_owner_deletes_record_after_all_owners_confirm() {
     let (mut fixture, key) = former_owner();
     let vector = vector(&fixture, &key);
     let mut sent = fixture.take_handoffs();
@@ -288,7 +288,7 @@ fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
 }
 
 #[test]
-fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() {
+fn returning_owner_refetches_record_with_pending_delete() {
     let (mut fixture, key) = former_owner();
     fixture.node.shared.replica.clear_cache();
     fixture.holds_reads = true;
@@ -313,7 +313,7 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
 }
 
 #[test]
-fn a_change_can_be_aborted_until_reads_follow_it() {
+fn ring_change_can_be_aborted_until_reads_switch() {
     let mut fixture = Fixture::new(3);
     let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
     fixture.adopt(&config);
@@ -327,7 +327,7 @@ fn a_change_can_be_aborted_until_reads_follow_it() {
 
 /// The GC epochs are all that is left of keys whose tombstones were collected.
 #[test]
-fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
+fn new_owner_adopts_gc_epochs_of_old_owners() {
     let mut fixture = Fixture::new(5);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
@@ -349,7 +349,7 @@ fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
 }
 
 #[test]
-fn a_member_that_cannot_adopt_a_change_is_reported_with_its_obstacle() {
+fn ring_status_shows_health_condition_of_stuck_member() {
     let mut fixture = Fixture::new(3);
     let hanging = Some(ConditionKind::DiskHanging);
     send_progress(&mut fixture, 3, |progress| progress.blocking_condition = hanging);
@@ -368,13 +368,13 @@ fn a_member_that_cannot_adopt_a_change_is_reported_with_its_obstacle() {
 }
 
 #[test]
-fn a_condition_of_a_later_release_does_not_make_a_report_unreadable() {
+fn unknown_condition_kind_decodes_as_other() {
     let kind = quorate_wire::decode_body(b"\xa7on_fire");
     assert_eq!(kind.ok(), Some(ConditionKind::Other));
 }
 
 #[test]
-fn a_failed_connection_is_reported_only_while_the_peer_is_unreachable() {
+fn connection_error_is_reported_only_while_peer_is_unreachable() {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.host_status.unreachable = vec![(
         "n2".to_owned(),

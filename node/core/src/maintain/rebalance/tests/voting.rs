@@ -68,7 +68,7 @@ fn proposed_after_promise(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)
 }
 
 #[test]
-fn a_voter_tells_a_rival_what_it_has_accepted() {
+fn paxos_promise_includes_accepted_value() {
     let mut fixture = Fixture::new(3);
     let leave = config_without_n3(&fixture);
     let first = prepare(&fixture, 5);
@@ -81,7 +81,7 @@ fn a_voter_tells_a_rival_what_it_has_accepted() {
 }
 
 #[test]
-fn a_voter_keeps_its_promise_after_a_restart() {
+fn paxos_promise_survives_restart() {
     let mut fixture = Fixture::new(3);
     let rival = prepare(&fixture, 6);
     vote(&mut fixture, 3, rival);
@@ -93,7 +93,7 @@ fn a_voter_keeps_its_promise_after_a_restart() {
 }
 
 #[test]
-fn a_voter_accepts_only_what_follows_the_configuration_in_force() {
+fn voter_ignores_config_with_wrong_predecessor() {
     let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
         previous_hash: 1,
@@ -104,7 +104,7 @@ fn a_voter_accepts_only_what_follows_the_configuration_in_force() {
 }
 
 #[test]
-fn a_proposer_completes_what_its_rival_has_begun() {
+fn proposer_adopts_previously_accepted_value() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let digest = plan(&mut fixture);
@@ -117,7 +117,7 @@ fn a_proposer_completes_what_its_rival_has_begun() {
 }
 
 #[test]
-fn a_beaten_proposer_begins_again_above_its_rival() {
+fn preempted_proposer_retries_with_higher_ballot() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
     let digest = plan(&mut fixture);
@@ -135,7 +135,7 @@ fn a_beaten_proposer_begins_again_above_its_rival() {
 }
 
 #[test]
-fn an_accepted_change_that_nobody_completes_is_proposed_again() {
+fn voter_reproposes_accepted_value_after_timeout() {
     let mut fixture = Fixture::new(3);
     let leave = config_without_n3(&fixture);
     let accept = propose(&fixture, 5, &leave);
@@ -150,7 +150,7 @@ fn an_accepted_change_that_nobody_completes_is_proposed_again() {
 }
 
 #[test]
-fn a_configuration_is_in_force_when_it_is_on_disk() {
+fn config_takes_effect_once_durable() {
     let mut fixture = Fixture::new(3);
     let leave = config_without_n3(&fixture);
     fixture.hold_disk();
@@ -163,7 +163,7 @@ fn a_configuration_is_in_force_when_it_is_on_disk() {
 }
 
 #[test]
-fn a_configuration_with_another_past_is_reported_and_not_adopted() {
+fn forked_config_is_reported_and_not_adopted() {
     let mut fixture = Fixture::new(3);
     let other = ClusterConfig {
         previous_hash: 1,

@@ -29,12 +29,12 @@ fn context() -> impl Strategy<Value = Context> {
 }
 
 #[test]
-fn a_secret_is_not_printed() {
+fn context_key_debug_output_hides_secret() {
     assert_eq!(format!("{:?}", secret()), "ContextKey(..)");
 }
 
 #[test]
-fn a_context_keeps_its_bytes_while_its_format_is_1() {
+fn context_matches_golden_bytes() {
     let state = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("one"));
     let token = secret().seal(CLUSTER, &KEY, &state.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
@@ -43,14 +43,14 @@ fn a_context_keeps_its_bytes_while_its_format_is_1() {
 }
 
 #[test]
-fn a_context_names_a_bounded_number_of_operations() {
+fn context_caps_op_ids() {
     let seen = (0..1_000).map(sample::op).collect();
     let context = Context::new(crate::model::versions::VersionVector::new(), seen);
     assert_eq!(context.seen_ops.len(), SEEN_OPS_MAX);
 }
 
 #[test]
-fn an_unknown_format_is_named() {
+fn context_with_unknown_format_reports_version() {
     let mut token = secret().seal(CLUSTER, &KEY, &Context::default()).to_vec();
     token[0] = 3;
     let rejected = secret().open(CLUSTER, &KEY, &token);
@@ -59,7 +59,7 @@ fn an_unknown_format_is_named() {
 
 proptest! {
     #[test]
-    fn a_sealed_context_opens_for_its_key(
+    fn sealed_context_round_trips(
         context in context(),
         key in prop::collection::vec(any::<u8>(), 0..40),
     ) {
@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn a_context_opens_nowhere_else(
+    fn context_is_bound_to_key_bucket_cluster_and_secret(
         context in context(),
         key in prop::collection::vec(any::<u8>(), 0..8),
         other in prop::collection::vec(any::<u8>(), 0..8),
@@ -88,7 +88,7 @@ proptest! {
     }
 
     #[test]
-    fn an_edited_or_cut_or_longer_context_is_refused(
+    fn tampered_context_is_rejected(
         context in context(),
         at: prop::sample::Index,
         bit in 0..8_u8,
@@ -106,7 +106,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_no_context(token in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn context_of_random_bytes_is_rejected(token in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(secret().open(CLUSTER, &KEY, &token).is_err());
     }
 }

@@ -21,7 +21,7 @@ fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
 }
 
 #[test]
-fn a_delta_has_neither_older_values_nor_older_ids() {
+fn delta_omits_old_values_and_op_ids() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
@@ -41,7 +41,7 @@ fn a_delta_has_neither_older_values_nor_older_ids() {
 }
 
 #[test]
-fn a_value_that_has_expired_here_does_not_come_back_empty() {
+fn delta_does_not_revive_expired_value() {
     let mut a = dot_allocator(1);
     let mut expiring = write(1, Some("one"));
     expiring.expires_at_ms = Some(NOW_MS + 1);
@@ -54,7 +54,7 @@ fn a_value_that_has_expired_here_does_not_come_back_empty() {
 }
 
 #[test]
-fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
+fn lww_delta_of_losing_retry_keeps_winning_value() {
     let mut a = dot_allocator(1);
     let mut timestamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
@@ -88,7 +88,7 @@ fn increment(id: u128) -> StrongCommand {
 
 proptest! {
     #[test]
-    fn a_strong_state_is_rebuilt_exactly_and_only_from_its_base(
+    fn strong_delta_applies_only_to_its_base(
         batches in prop::collection::vec(prop_oneof![1..4_usize, 60..100_usize], 2..8),
     ) {
         let mut states = vec![VersionSet::new()];
@@ -114,7 +114,7 @@ proptest! {
 }
 
 #[test]
-fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state() {
+fn delta_is_rejected_by_replica_with_concurrent_version() {
     let mut a = dot_allocator(1);
     let mut b = dot_allocator(2);
     let first = put(None, &mut a, 1, &[], Some("x"));

@@ -45,18 +45,18 @@ fn compare_all(history: &[HistoryStep]) {
 
 proptest! {
     #[test]
-    fn what_is_left_out_is_not_missed(history in faulty_history()) {
+    fn digest_merge_matches_full_merge_under_faults(history in faulty_history()) {
         compare_all(&history);
     }
 
     #[test]
-    fn nor_is_it_when_requests_are_repeated(history in retrying_history()) {
+    fn digest_merge_matches_full_merge_under_retries(history in retrying_history()) {
         compare_all(&history);
     }
 }
 
 #[test]
-fn an_expired_value_needs_no_value() {
+fn digest_merge_of_expired_value_needs_no_full_read() {
     let mut write = sample::write(1, Some("milk"));
     write.expires_at_ms = Some(sample::NOW_MS);
     let whole = sample::apply_write(None, &mut sample::dot_allocator(1), write);
@@ -69,14 +69,14 @@ fn an_expired_value_needs_no_value() {
 }
 
 #[test]
-fn different_values_under_one_dot_are_told_apart_by_their_requests() {
+fn digest_merge_detects_reused_dot() {
     let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
     let other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("cream"));
     assert!(one.merged_with_digest(&other.without_values()).is_err());
 }
 
 #[test]
-fn where_the_last_write_wins_a_request_applied_twice_needs_its_value() {
+fn lww_digest_merge_of_winning_retry_needs_full_read() {
     let mut one = sample::dot_allocator(1);
     let mut two = sample::dot_allocator(2);
     let timestamped = |id, ms| {

@@ -25,7 +25,7 @@ fn step() -> impl Strategy<Value = LeaseStep> {
 
 proptest! {
     #[test]
-    fn no_epoch_is_taken_twice_or_beyond_the_durable_lease(
+    fn actor_epochs_are_unique_and_within_durable_lease(
         steps in prop::collection::vec(step(), 1..40),
     ) {
         let mut durable = 1 + EPOCH_LEASE;
@@ -64,7 +64,7 @@ proptest! {
 }
 
 #[test]
-fn more_is_asked_for_when_four_fifths_are_used() {
+fn epoch_lease_is_extended_when_80_percent_used() {
     let mut dot_allocator = sample::dot_allocator(1);
     for _ in 0..EPOCH_LEASE / 5 * 4 - 1 {
         dot_allocator.allocate_epoch().unwrap();

@@ -28,7 +28,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 }
 
 #[test]
-fn two_blind_writes_at_one_node_are_siblings() {
+fn blind_writes_at_one_node_become_siblings() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[], Some("two"));
@@ -37,7 +37,7 @@ fn two_blind_writes_at_one_node_are_siblings() {
 }
 
 #[test]
-fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
+fn write_replaces_only_versions_in_context() {
     let mut a = dot_allocator(1);
     let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
@@ -51,7 +51,7 @@ fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
 }
 
 #[test]
-fn two_writers_with_one_context_at_one_node_become_siblings() {
+fn writes_with_same_context_become_siblings() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
@@ -60,7 +60,7 @@ fn two_writers_with_one_context_at_one_node_become_siblings() {
 }
 
 #[test]
-fn a_delete_hides_what_it_saw_and_leaves_a_context() {
+fn tombstone_wins_over_stale_replica_until_overwritten() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[&one], None);
@@ -73,7 +73,7 @@ fn a_delete_hides_what_it_saw_and_leaves_a_context() {
 }
 
 #[test]
-fn a_blind_delete_removes_nothing_it_has_not_seen() {
+fn blind_delete_keeps_unseen_values() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let deleted = put(Some(&one), &mut a, 2, &[], None);
@@ -82,7 +82,7 @@ fn a_blind_delete_removes_nothing_it_has_not_seen() {
 }
 
 #[test]
-fn an_expired_value_is_hidden_and_still_known() {
+fn expired_value_reads_as_tombstone() {
     let mut dated = write(1, Some("short-lived"));
     dated.expires_at_ms = Some(NOW_MS + 1);
     let current = apply_write(None, &mut dot_allocator(1), dated);
@@ -92,7 +92,7 @@ fn an_expired_value_is_hidden_and_still_known() {
 }
 
 #[test]
-fn a_retry_at_the_same_coordinator_is_applied_once() {
+fn retry_at_same_coordinator_is_applied_once() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let retry = coordinate(Some(&one), &mut a, write(1, Some("one")));
@@ -103,7 +103,7 @@ fn a_retry_at_the_same_coordinator_is_applied_once() {
 }
 
 #[test]
-fn an_id_used_for_another_request_is_refused() {
+fn reused_op_id_is_rejected() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = coordinate(Some(&one), &mut a, write(1, Some("another")));
@@ -119,7 +119,7 @@ fn an_id_used_for_another_request_is_refused() {
 }
 
 #[test]
-fn a_retry_at_another_coordinator_collapses_into_one_version() {
+fn retry_at_other_coordinator_merges_into_one_version() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
     let duplicate = put(None, &mut dot_allocator(2), 1, &[], Some("one"));
     let merged = merge_of(&one, &duplicate);
@@ -129,7 +129,7 @@ fn a_retry_at_another_coordinator_collapses_into_one_version() {
 }
 
 #[test]
-fn replacing_one_version_of_a_retried_write_replaces_the_other() {
+fn overwrite_replaces_all_copies_of_retried_write() {
     let mut a = dot_allocator(1);
     let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
@@ -143,14 +143,14 @@ fn replacing_one_version_of_a_retried_write_replaces_the_other() {
 }
 
 #[test]
-fn different_values_under_one_id_both_stay() {
+fn merge_keeps_different_values_with_same_op_id() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
     let other = put(None, &mut dot_allocator(2), 1, &[], Some("other"));
     assert_eq!(values(&merge_of(&one, &other)), ["one", "other"]);
 }
 
 #[test]
-fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
+fn overwrite_keeps_unseen_value_with_same_op_id() {
     let mut a = dot_allocator(1);
     let mut b = dot_allocator(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
@@ -169,7 +169,7 @@ fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
 }
 
 #[test]
-fn one_dot_with_two_values_is_refused() {
+fn merge_rejects_different_values_with_same_dot() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
     let two = put(None, &mut dot_allocator(1), 2, &[], Some("two"));
     let before = one.clone();
@@ -181,7 +181,7 @@ fn one_dot_with_two_values_is_refused() {
 }
 
 #[test]
-fn each_rule_ends_the_epoch() {
+fn absent_key_lost_writes_or_restart_start_new_actor() {
     let mut first = dot_allocator(1);
     let one = put(None, &mut first, 1, &[], Some("one"));
     let two = put(Some(&one), &mut first, 2, &[], Some("two"));
@@ -206,7 +206,7 @@ fn each_rule_ends_the_epoch() {
 }
 
 #[test]
-fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
+fn receiving_own_lost_write_starts_new_actor() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let received = receive(None, one.clone(), &mut a).expect("nothing conflicts");
@@ -224,7 +224,7 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
 }
 
 #[test]
-fn a_used_up_lease_refuses_and_changes_nothing() {
+fn exhausted_epoch_lease_rejects_writes_and_merges() {
     let mut empty = DotAllocator::new(uuid(1), 5, 5);
     let rejected = coordinate(None, &mut empty, write(1, Some("one")));
     assert_eq!(rejected, ApplyOutcome::LeaseExhausted);
@@ -250,7 +250,7 @@ fn overwritten(times: u128, pause_ms: u64) -> VersionSet {
 }
 
 #[test]
-fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
+fn recent_op_ids_are_bounded_by_count_and_age() {
     let slow = overwritten(200, 1_000);
     // Each of these ids is a writer of its own, so the writer table has those of 30 more seconds.
     // Ids are forgotten at folds, so the tail since the last fold comes on top.
@@ -265,7 +265,7 @@ fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
 }
 
 #[test]
-fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
+fn superseded_op_ids_expire_after_15_minutes() {
     let current = overwritten(3, 10);
     let mut late = write(100, Some("v"));
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
@@ -275,7 +275,7 @@ fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
 }
 
 #[test]
-fn the_ids_of_a_page_expire_too() {
+fn op_ids_in_segment_expire() {
     let mut late = write(1_000, Some("v"));
     late.now_ms += 2 * RECENT_WINDOW_MS;
     let current = apply_write(Some(&overwritten(200, 10)), &mut dot_allocator(1), late);
@@ -283,7 +283,7 @@ fn the_ids_of_a_page_expire_too() {
 }
 
 #[test]
-fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
+fn lagging_replica_converges_to_same_op_id_segment() {
     let mut behind = overwritten(100, 1_000);
     let mut current = overwritten(150, 1_000);
     behind.merge(&current).expect("no dot is reused");
@@ -306,7 +306,7 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
 }
 
 #[test]
-fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
+fn retry_older_than_dedup_horizon_is_rejected() {
     let current = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
@@ -322,7 +322,7 @@ fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
 }
 
 #[test]
-fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
+fn unconfirmed_fast_clock_evicts_no_op_ids() {
     let mut other = overwritten(200, 10);
     let mut current = other.clone();
     let mut dot_allocator = dot_allocator(2);
@@ -341,7 +341,7 @@ fn a_fast_clock_that_no_majority_has_confirmed_makes_no_replica_forget() {
 }
 
 #[test]
-fn what_one_replica_has_forgotten_no_other_takes_for_new() {
+fn merge_propagates_dedup_horizon() {
     let mut other = put(None, &mut dot_allocator(2), 5_000, &[], Some("other"));
     let current = overwritten(200, 1_000);
     assert!(other.merge(&current).expect("no dot is reused"));
@@ -350,7 +350,7 @@ fn what_one_replica_has_forgotten_no_other_takes_for_new() {
 }
 
 #[test]
-fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
+fn retry_of_superseded_write_records_replaced_op_ids() {
     let mut there = dot_allocator(1);
     let first = put(None, &mut there, 1, &[], Some("first"));
     let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));

@@ -21,7 +21,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 }
 
 #[test]
-fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
+fn expiry_leaves_tombstone_with_same_dot() {
     let whole = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
     let mut expired = whole.clone();
     assert!(!expired.expire(EXPIRY_MS - 1), "not yet");
@@ -39,7 +39,7 @@ fn an_expired_value_becomes_what_a_delete_leaves_under_its_own_name() {
 }
 
 #[test]
-fn what_an_expired_value_had_replaced_stays_replaced() {
+fn expiry_does_not_resurrect_replaced_value() {
     let mut dot_allocator = sample::dot_allocator(1);
     let first = sample::put(None, &mut dot_allocator, 1, &[], Some("eggs"));
     let mut write = sample::write(2, Some("milk"));
@@ -51,7 +51,7 @@ fn what_an_expired_value_had_replaced_stays_replaced() {
 }
 
 #[test]
-fn a_request_coordinated_twice_expires_as_one() {
+fn copies_of_retried_write_expire_as_one_version() {
     let one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
     let other = put_expiring(None, &mut sample::dot_allocator(2), 1, EXPIRY_MS + 5);
     let mut both = merge_of(&one, &other);
@@ -63,7 +63,7 @@ fn a_request_coordinated_twice_expires_as_one() {
 }
 
 #[test]
-fn another_value_under_a_reused_id_does_not_go_with_the_expired_one() {
+fn expiry_keeps_other_value_with_same_op_id() {
     let mut one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
     let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("cream"));
     one.expire(EXPIRY_MS);
@@ -71,7 +71,7 @@ fn another_value_under_a_reused_id_does_not_go_with_the_expired_one() {
 }
 
 #[test]
-fn two_values_that_never_expire_under_one_dot_still_differ() {
+fn merge_rejects_value_and_tombstone_with_same_dot() {
     let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
     let mut other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], None);
     assert!(other.merge(&one).is_err());
@@ -79,7 +79,7 @@ fn two_values_that_never_expire_under_one_dot_still_differ() {
 
 proptest! {
     #[test]
-    fn replicas_that_expire_at_any_time_come_to_the_same(
+    fn replicas_converge_despite_different_expiry_times(
         ends in prop::collection::vec(0..20_u64, 1..6),
         times in prop::array::uniform3(0..25_u64),
     ) {
@@ -111,7 +111,7 @@ proptest! {
 }
 
 #[test]
-fn two_values_under_one_id_stay_although_their_requests_have_one_hash() {
+fn merge_keeps_both_values_on_request_hash_collision() {
     let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
     let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("eggs"));
     assert_eq!(merge_of(&one, &other).siblings().len(), 2);

@@ -148,7 +148,7 @@ fn state(version_set: &VersionSet) -> String {
 }
 
 #[test]
-fn a_request_executed_late_does_not_come_out_above_what_has_replaced_it() {
+fn lww_late_retry_loses_to_newer_write() {
     let old = |repeated| {
         let mut write = sample::write(1, Some("old"));
         write.timestamp = Some(HlcTimestamp::at_ms(10));
@@ -178,7 +178,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn a_replica_holds_the_last_write_it_knows_and_no_other(history in history()) {
+    fn lww_replica_keeps_only_latest_write(history in history()) {
         let mut world = LwwModel::new();
         for step in history {
             world.step(step);
@@ -192,7 +192,7 @@ proptest! {
     }
 
     #[test]
-    fn merging_where_the_last_write_wins_does_not_depend_on_the_order(history in history()) {
+    fn lww_merge_is_order_independent(history in history()) {
         let world = LwwModel::from_history(history);
         let a = world.state_of(0);
         let b = world.state_of(1);
@@ -207,7 +207,7 @@ proptest! {
     }
 
     #[test]
-    fn values_that_are_left_out_are_not_missed(history in history()) {
+    fn lww_digest_merge_matches_full_merge(history in history()) {
         let world = LwwModel::from_history(history);
         for (one, other) in [(0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)] {
             super::digest::assert_matches_full_merge(&world.state_of(one), &world.state_of(other));
@@ -215,7 +215,7 @@ proptest! {
     }
 
     #[test]
-    fn who_has_the_greater_vector_has_the_later_write(history in history()) {
+    fn lww_dominating_vector_implies_later_timestamp(history in history()) {
         let world = LwwModel::from_history(history);
         for (a, b) in [(0, 1), (1, 2), (2, 0)] {
             let a = world.state_of(a);
@@ -228,7 +228,7 @@ proptest! {
 }
 
 #[test]
-fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
+fn lww_retried_write_merges_to_one_valid_version() {
     let mut one = sample::dot_allocator(1);
     let mut two = sample::dot_allocator(2);
     let timestamped = |id, ms| {

@@ -26,7 +26,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn a_version_is_live_unless_a_known_write_had_seen_it(history in faulty_history()) {
+    fn live_versions_match_causal_history_model(history in faulty_history()) {
         let mut world = CausalModel::from_history(&[]);
         for step in history {
             world.step(step);
@@ -52,7 +52,7 @@ proptest! {
     }
 
     #[test]
-    fn merge_keeps_every_version_the_other_side_has_not_seen(history in faulty_history()) {
+    fn merge_keeps_concurrent_versions(history in faulty_history()) {
         let world = CausalModel::from_history(&history);
         let actual = |replica: usize| world.states[replica].clone().unwrap_or_default();
         let a = actual(0);
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn a_retried_write_is_never_lost_and_never_a_sibling_of_itself(
+    fn retried_write_is_neither_lost_nor_duplicated(
         history in retrying_history(),
     ) {
         let mut world = CausalModel::from_history(&[]);
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn when_all_have_told_all_a_retried_write_was_applied_once(history in retrying_history()) {
+    fn retried_write_is_applied_once_after_convergence(history in retrying_history()) {
         let mut world = CausalModel::from_history(&history);
         world.merge_all();
         world.merge_all();
@@ -98,7 +98,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_held_can_be_stored_whatever_ids_were_reused(history in id_reuse_history()) {
+    fn merged_records_round_trip_despite_reused_op_ids(history in id_reuse_history()) {
         let mut world = CausalModel::from_history(&[]);
         for step in history {
             world.step(step);
@@ -115,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn replicas_come_to_the_same_whatever_ids_were_reused(history in id_reuse_history()) {
+    fn replicas_converge_despite_reused_op_ids(history in id_reuse_history()) {
         let mut world = CausalModel::from_history(&history);
         world.merge_all();
         world.merge_all();

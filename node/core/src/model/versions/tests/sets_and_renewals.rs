@@ -57,7 +57,7 @@ fn renew(local: &VersionSet, dot_allocator: &mut DotAllocator, id: u128, end_ms:
 }
 
 #[test]
-fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
+fn set_remove_deletes_retried_adds_but_not_unseen_add() {
     for (earlier, retried, is_unseen) in
         (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
     {
@@ -83,7 +83,7 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
 }
 
 #[test]
-fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
+fn set_member_ttl_follows_latest_add() {
     let mut dot_allocator = dot_allocator(1);
     let mut state = add(&VersionSet::new(), &mut dot_allocator, 1, None);
     for (id, end_ms, expected_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
@@ -93,7 +93,7 @@ fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
 }
 
 #[test]
-fn adds_never_replace_a_value() {
+fn set_add_keeps_existing_value() {
     let mut dot_allocator = dot_allocator(1);
     let value = put(None, &mut dot_allocator, 1, &[], Some("kept"));
     let state = (2..20).fold(value, |state, id| {
@@ -103,7 +103,7 @@ fn adds_never_replace_a_value() {
 }
 
 #[test]
-fn another_write_under_a_known_id_is_no_retry() {
+fn reused_op_id_is_detected_by_request_hash() {
     let mut dot_allocator = dot_allocator(1);
     let write = |request_hash| VersionWrite {
         request_hash,
@@ -121,7 +121,7 @@ fn another_write_under_a_known_id_is_no_retry() {
 }
 
 #[test]
-fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
+fn late_retries_of_removed_adds_keep_newer_add() {
     let [mut one, mut other] = [1, 2].map(dot_allocator);
     let mut near = VersionSet::new();
     let mut far = add(&near, &mut other, 1, None);
@@ -135,7 +135,7 @@ fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
 }
 
 #[test]
-fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
+fn write_replaces_concurrently_renewed_version() {
     let read = expiring_value(&mut dot_allocator(1));
     let renewed = renew(&read, &mut dot_allocator(2), 2, NOW_MS + 9);
     assert!(!read.includes(&renewed));
@@ -150,7 +150,7 @@ fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
 }
 
 #[test]
-fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
+fn renewal_applies_to_duplicate_and_expired_copies() {
     let mut second = dot_allocator(2);
     let read = expiring_value(&mut second);
     let renewed = renew(&read, &mut second, 2, NOW_MS + 9);
@@ -168,7 +168,7 @@ fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
 
 proptest! {
     #[test]
-    fn renewed_copies_merge_in_any_order(
+    fn merge_of_renewals_is_order_independent(
         steps in prop::collection::vec((0..3_u8, 0..3_usize, 0..3_usize, 1..5_u64), 0..20),
     ) {
         let mut allocators = [1, 2, 3].map(dot_allocator);

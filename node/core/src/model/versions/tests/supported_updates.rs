@@ -8,7 +8,7 @@ use crate::model::versions::{
 };
 
 #[test]
-fn a_mode_takes_its_own_updates_and_says_why_it_refuses_the_others() {
+fn bucket_modes_reject_unsupported_updates_with_reason() {
     let add_five = WriteEffect::Increment(IncrementArgs {
         amount: 5,
         lifetime: WindowLifetime::Until(WindowEnd::NEVER),

@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn readers_see_the_same_whether_or_not_it_is_dropped(history in history()) {
+    fn pruning_does_not_change_visible_values(history in history()) {
         let mut dropping = PruningModel::new(true);
         let mut keeping = PruningModel::new(false);
         let all = (0..3).flat_map(|from| (0..3).map(move |to| HistoryStep::Send { from, to }));
@@ -114,7 +114,7 @@ proptest! {
 }
 
 #[test]
-fn deletes_without_a_context_leave_one_version() {
+fn repeated_blind_deletes_leave_one_tombstone() {
     let mut dot_allocator = dot_allocator(1);
     let mut state = put(None, &mut dot_allocator, 0, &[], None);
     for id in 1..200 {
@@ -128,7 +128,7 @@ fn deletes_without_a_context_leave_one_version() {
 }
 
 #[test]
-fn of_expired_values_those_stay_that_expire_last() {
+fn pruning_keeps_most_recently_expired_values() {
     let mut dot_allocator = dot_allocator(1);
     let mut state = VersionSet::new();
     for id in 1..=5 {
@@ -152,7 +152,7 @@ fn of_expired_values_those_stay_that_expire_last() {
 }
 
 #[test]
-fn a_dropped_tombstone_is_remembered_unless_a_live_version_has_its_id() {
+fn pruned_tombstone_op_id_is_recorded_unless_still_live() {
     let value = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut dot_allocator(2), id, &[], None);

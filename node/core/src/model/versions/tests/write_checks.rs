@@ -41,7 +41,7 @@ fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Rejection
 }
 
 #[test]
-fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
+fn low_disk_rejects_puts_but_allows_deletes() {
     let rejected = check(None, &test_write(1, Some("milk"), true, 100)).unwrap_err();
     assert_eq!(rejected, Rejection::Limit(Limit::DiskFull));
     check(None, &test_write(2, None, true, 100)).unwrap();
@@ -49,13 +49,13 @@ fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
 }
 
 #[test]
-fn a_write_done_already_is_answered_however_little_space_there_is() {
+fn low_disk_accepts_retry_of_applied_write() {
     let done = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     check(Some(&done), &test_write(1, Some("milk"), true, 1)).unwrap();
 }
 
 #[test]
-fn where_the_last_write_wins_one_version_is_not_too_many() {
+fn lww_ignores_sibling_limit() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let mut second = test_write(2, Some("eggs"), false, 1);
     second.apply = lww::put;
@@ -64,7 +64,7 @@ fn where_the_last_write_wins_one_version_is_not_too_many() {
 }
 
 #[test]
-fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
+fn sibling_limit_allows_only_replacing_writes() {
     let mut dot_allocator = dot_allocator(1);
     let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some("eggs"));
@@ -76,7 +76,7 @@ fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
 }
 
 #[test]
-fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
+fn sibling_bytes_limit_rejects_growth() {
     let mut dot_allocator = dot_allocator(1);
     let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some("eggs"));
@@ -100,7 +100,7 @@ fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
 }
 
 #[test]
-fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
+fn set_adds_count_as_one_sibling() {
     let mut dot_allocator = dot_allocator(1);
     let one = put(None, &mut dot_allocator, 1, &[], Some(""));
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some(""));
@@ -112,7 +112,7 @@ fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
 }
 
 #[test]
-fn only_live_versions_count_as_siblings() {
+fn sibling_limit_counts_only_live_values() {
     let mut dot_allocator = dot_allocator(1);
     let mut expiring = write(1, Some("milk"));
     expiring.expires_at_ms = Some(expiring.now_ms);
@@ -126,7 +126,7 @@ fn only_live_versions_count_as_siblings() {
 }
 
 #[test]
-fn siblings_that_differ_are_not_renewed() {
+fn renewal_is_rejected_if_siblings_differ() {
     let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let renewal = TestWrite {
         apply: siblings::renewal::renew,
@@ -139,7 +139,7 @@ fn siblings_that_differ_are_not_renewed() {
 }
 
 #[test]
-fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
+fn if_match_fails_if_value_expired_since_read() {
     let mut dot_allocator = dot_allocator(1);
     let mut expiring = write(1, Some("milk"));
     let end_ms = expiring.now_ms + 10;
@@ -166,7 +166,7 @@ fn if_match_fails_exactly_if_a_value_has_expired_since_the_read() {
 }
 
 #[test]
-fn an_update_inherits_a_renewal_only_from_a_replica_that_is_not_behind_its_read() {
+fn update_keeps_latest_renewal_even_on_stale_replica() {
     let apply = |apply: ApplyFn, local: &VersionSet, read: &VersionSet, id: u8, end_ms| {
         let mut next = test_write(id.into(), Some("tea"), false, 100);
         next.write.context = read.context_at(next.write.now_ms);

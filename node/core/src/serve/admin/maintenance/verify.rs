@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_majority_is_right_and_something_beats_nothing() {
+    fn most_common_hash_prefers_majority_then_present_record() {
         let states = |hashes: &[u64]| -> Vec<(NodeId, u64)> {
             let nodes = (1..).map(NodeId::new);
             nodes.zip(hashes.iter().copied()).collect()

@@ -55,7 +55,7 @@ fn request_with_forged_cursor(fixture: &mut Fixture, body: &[u8]) -> Result<bool
 }
 
 #[test]
-fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
+fn forged_cursor_field_returns_error_or_current_page() {
     use ErrorCode::{InvalidArgument, Resync, Unavailable};
     type Forgery = fn(&mut FeedCursor);
     fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
@@ -103,7 +103,7 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
 }
 
 #[test]
-fn a_body_that_claims_billions_of_items_or_is_nested_deeply_is_invalid() {
+fn cursor_with_huge_length_or_deep_nesting_is_invalid() {
     let (mut fixture, _) = mid_snapshot_cursor();
     // In `MessagePack`, 0xdd begins an array, 0xdf a map, and 0xc6 bytes, each with a length of 32 bits.
     let claims = [0xdd, 0xdf, 0xc6].map(|marker| vec![marker, 0xff, 0xff, 0xff, 0xff]);
@@ -114,7 +114,7 @@ fn a_body_that_claims_billions_of_items_or_is_nested_deeply_is_invalid() {
 }
 
 #[test]
-fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
+fn mutated_or_truncated_cursor_returns_page_or_error() {
     use ErrorCode::{InvalidArgument, Resync, Unavailable};
     let (mut fixture, cursor) = mid_snapshot_cursor();
     let body = rmp_serde::to_vec(&cursor).unwrap();
@@ -134,7 +134,7 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
 }
 
 #[test]
-fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
+fn forced_change_invalidates_only_cursors_of_skipped_epochs() {
     let (mut fixture, mut cursor) = mid_snapshot_cursor();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
     fixture

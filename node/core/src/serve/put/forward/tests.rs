@@ -83,7 +83,7 @@ fn reject_as_stale(fixture: &mut Fixture, forwarded: &SentForward) {
 }
 
 #[test]
-fn a_replica_that_refuses_has_not_applied_the_write() {
+fn rejected_forward_tries_next_replica_without_retry_flag() {
     let (mut fixture, put, first) = start_forwarded_put();
     reject(&mut fixture, &first, ErrorCode::Overloaded);
     let next = take_forwards(&mut fixture).remove(0);
@@ -132,7 +132,7 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
 }
 
 #[test]
-fn a_strong_write_that_its_last_owner_gives_up_waits_a_little_for_the_next_ring() {
+fn strong_write_abandoned_by_last_owner_waits_for_next_ring() {
     for switches in [true, false] {
         let mut fixture = with_strong(1);
         let change = moving_config(&fixture.config(), &[1, 2, 3, 4]);
@@ -155,7 +155,7 @@ fn a_strong_write_that_its_last_owner_gives_up_waits_a_little_for_the_next_ring(
 }
 
 #[test]
-fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
+fn strong_write_abandoned_by_proposer_retries_at_another_owner() {
     let mut fixture = with_strong(3);
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
@@ -172,7 +172,7 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
 }
 
 #[test]
-fn if_all_replicas_refuse_the_write_is_not_applied() {
+fn forward_rejected_by_all_replicas_is_not_applied() {
     let (mut fixture, put, first) = start_forwarded_put();
     let mut next = first;
     for _ in 0..2 {
@@ -188,7 +188,7 @@ fn if_all_replicas_refuse_the_write_is_not_applied() {
 }
 
 #[test]
-fn rejection_after_an_unanswered_attempt_becomes_unknown_outcome() {
+fn rejection_with_outstanding_attempt_becomes_unknown_outcome() {
     for code in [
         ErrorCode::Conflict,
         ErrorCode::InvalidArgument,
@@ -205,7 +205,7 @@ fn rejection_after_an_unanswered_attempt_becomes_unknown_outcome() {
 }
 
 #[test]
-fn rejection_of_a_resent_strong_write_is_final_only_if_the_key_stored_it() {
+fn resent_strong_write_rejection_is_final_only_if_stored() {
     for code in [
         ErrorCode::Conflict,
         ErrorCode::NotFound,
@@ -257,14 +257,14 @@ fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
 }
 
 #[test]
-fn if_all_replicas_are_silent_the_outcome_is_unknown() {
+fn forward_to_unresponsive_replicas_has_unknown_outcome() {
     let (mut fixture, put, _) = start_forwarded_put();
     fixture.advance_ms(5_100);
     assert_eq!(fixture.error_code(put), "unknown_outcome");
 }
 
 #[test]
-fn if_all_replicas_are_down_a_fallback_coordinates() {
+fn fallback_coordinates_when_all_replicas_are_down() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
     let fallback = |record_key: &RecordKey| cluster.fallbacks_for(record_key, node(1))[0];
@@ -284,7 +284,7 @@ fn if_all_replicas_are_down_a_fallback_coordinates() {
 }
 
 #[test]
-fn a_replica_with_another_ring_is_asked_again_soon() {
+fn forward_is_retried_soon_after_stale_epoch() {
     let (mut fixture, _, first) = start_forwarded_put();
     reject_as_stale(&mut fixture, &first);
     fixture.advance_ms(10);
@@ -293,7 +293,7 @@ fn a_replica_with_another_ring_is_asked_again_soon() {
 }
 
 #[test]
-fn stale_attempts_back_off_and_their_timeout_has_applied_nothing() {
+fn stale_epoch_forwards_back_off_and_time_out_as_not_applied() {
     let (mut fixture, put, first) = start_forwarded_put();
     reject_as_stale(&mut fixture, &first);
     let mut attempts = 0;
@@ -309,7 +309,7 @@ fn stale_attempts_back_off_and_their_timeout_has_applied_nothing() {
 }
 
 #[test]
-fn the_timeout_of_a_coordinator_reaches_the_client() {
+fn coordinator_timeout_error_reaches_client() {
     for is_strong in [false, true] {
         let mut fixture = with_strong(3);
         let put = if is_strong {
@@ -327,7 +327,7 @@ fn the_timeout_of_a_coordinator_reaches_the_client() {
 }
 
 #[test]
-fn an_old_refusal_says_nothing_about_a_later_attempt() {
+fn duplicate_rejection_does_not_affect_later_attempt() {
     let (mut fixture, put, first) = start_forwarded_put();
     reject_as_stale(&mut fixture, &first);
     fixture.advance_ms(10);
@@ -342,7 +342,7 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
 
 /// A coordinator may apply a write, restart before it answers, and then refuse the next attempt.
 #[test]
-fn refusals_of_later_attempts_say_nothing_about_an_unanswered_one() {
+fn later_rejections_leave_outstanding_attempt_unknown() {
     let mut fixture = with_strong(1);
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
@@ -360,7 +360,7 @@ fn refusals_of_later_attempts_say_nothing_about_an_unanswered_one() {
 }
 
 #[test]
-fn a_duplicate_is_recognised_and_a_retry_is_not_one() {
+fn forward_dedup_distinguishes_duplicates_from_retries() {
     let mut forward_dedup = ForwardDedup::default();
     let node = NodeId::of_name("n1");
     let budget = Duration::from_millis(20);
@@ -371,7 +371,7 @@ fn a_duplicate_is_recognised_and_a_retry_is_not_one() {
 }
 
 #[test]
-fn only_the_latest_forwards_are_remembered() {
+fn forward_dedup_size_is_bounded() {
     let mut forward_dedup = ForwardDedup::default();
     let node = NodeId::of_name("n1");
     for id in 0..10_000 {
@@ -383,7 +383,7 @@ fn only_the_latest_forwards_are_remembered() {
 
 /// The coordinator's time may then be minutes ahead, and it would take the write for a late retry.
 #[test]
-fn a_write_is_forwarded_without_a_date_while_most_clocks_disagree() {
+fn forward_omits_issue_time_while_clocks_disagree() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(false);
     fixture.put(&key, |_| ());

@@ -111,7 +111,7 @@ fn strict(coordinator: &mut Coordinator) {
 }
 
 #[test]
-fn ordinary_put_skips_the_read() {
+fn ordinary_put_skips_pre_read() {
     assert_eq!(plan(WriteEffect::AddSibling, 2, |_| ()), PreRead::Skip);
     assert_eq!(plan(WriteEffect::AddSibling, 2, strict), PreRead::Skip);
 }
@@ -129,7 +129,7 @@ fn retried_or_restarted_put_tries_to_read_one_site() {
 }
 
 #[test]
-fn conditional_write_and_renewal_require_a_read_of_all_their_sites() {
+fn conditional_write_and_renewal_require_pre_read_in_all_sites() {
     let read = PreRead::Required(overlapping(2));
     let conditional = |it: &mut Coordinator| it.write.precondition = Precondition::Absent;
     assert_eq!(plan(WriteEffect::AddSibling, 2, conditional), read);
@@ -138,7 +138,7 @@ fn conditional_write_and_renewal_require_a_read_of_all_their_sites() {
 }
 
 #[test]
-fn lww_put_reads_only_with_a_strict_majority() {
+fn lww_put_pre_reads_only_with_strict_majority() {
     let read = PreRead::Required(overlapping(1));
     assert_eq!(plan(WriteEffect::Overwrite, 2, strict), read);
     assert_eq!(plan(WriteEffect::Overwrite, 1, strict), PreRead::Skip);
@@ -146,7 +146,7 @@ fn lww_put_reads_only_with_a_strict_majority() {
 }
 
 #[test]
-fn patch_requires_its_read_only_if_it_stays_as_available_as_a_put() {
+fn patch_requires_pre_read_only_if_strict_and_r_at_most_w() {
     let (effect, read) = patch(false);
     assert_eq!(plan(effect.clone(), 2, strict), PreRead::Required(read));
     assert_eq!(plan(effect.clone(), 1, strict), PreRead::BestEffort(read));
@@ -154,7 +154,7 @@ fn patch_requires_its_read_only_if_it_stays_as_available_as_a_put() {
 }
 
 #[test]
-fn field_removal_requires_the_record_of_a_primary_replica() {
+fn field_removal_requires_pre_read_from_primary() {
     let (effect, read) = patch(true);
     let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
     assert_eq!(plan(effect.clone(), 2, |_| ()), PreRead::Required(read));

@@ -28,12 +28,12 @@ fn page(fixture: &Fixture, request: u64) -> KeysReply {
 }
 
 #[test]
-fn every_live_key_is_on_one_page() {
+fn listing_returns_each_live_key_once() {
     assert_lists_all_live_keys(Fixture::new(1));
 }
 
 #[test]
-fn a_page_ends_among_many_deleted_keys_and_the_next_goes_on() {
+fn listing_resumes_after_page_of_only_tombstones() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.query_records_max = 3;
     for number in 0..20 {
@@ -49,7 +49,7 @@ fn a_page_ends_among_many_deleted_keys_and_the_next_goes_on() {
 }
 
 #[test]
-fn an_answer_may_end_at_any_record() {
+fn listing_is_complete_with_one_record_per_response() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.listing_records_max = 1;
     fixture.request(
@@ -88,7 +88,7 @@ fn assert_lists_all_live_keys(mut fixture: Fixture) {
 }
 
 #[test]
-fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
+fn listing_includes_key_held_by_one_quorum_replica() {
     let mut fixture = Fixture::new(3);
     let request = list(&mut fixture, Bytes::new());
     assert!(fixture.reply(request).is_none(), "r is 2");
@@ -100,7 +100,7 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
 }
 
 #[test]
-fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
+fn small_cluster_listing_takes_one_round_and_ignores_non_owners() {
     let mut fixture = Fixture::new(5);
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
@@ -118,7 +118,7 @@ fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
 }
 
 #[test]
-fn a_late_answer_for_one_range_does_not_count_for_the_next() {
+fn listing_ignores_late_response_for_previous_range() {
     let mut fixture = Fixture::new(2 * NODES_PER_ROUND_MAX);
     list(&mut fixture, Bytes::new());
     let first = fixture.take_range_reads();
@@ -136,7 +136,7 @@ fn a_late_answer_for_one_range_does_not_count_for_the_next() {
 }
 
 #[test]
-fn a_page_ends_in_time_although_it_is_not_full() {
+fn listing_returns_partial_page_before_deadline() {
     let mut fixture = Fixture::new(2 * NODES_PER_ROUND_MAX);
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
@@ -153,7 +153,7 @@ fn a_page_ends_in_time_although_it_is_not_full() {
 }
 
 #[test]
-fn a_listing_does_not_wait_for_replicas_that_are_down() {
+fn listing_fails_fast_when_replicas_are_down() {
     let mut fixture = Fixture::new(3);
     fixture.stop_peer(node(2));
     fixture.stop_peer(node(3));
@@ -163,7 +163,7 @@ fn a_listing_does_not_wait_for_replicas_that_are_down() {
 }
 
 #[test]
-fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
+fn listing_waits_for_requested_read_quorum() {
     let mut fixture = Fixture::new(3);
     let mut list = |r| {
         fixture.request(Request::Keys(KeysRequest {
@@ -185,7 +185,7 @@ fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
 }
 
 #[test]
-fn a_replica_that_may_lack_records_does_not_count() {
+fn listing_quorum_excludes_rebuilding_replica() {
     let mut fixture = Fixture::new(3);
     fixture.register_directories();
     let lost = Voter {
@@ -205,7 +205,7 @@ fn a_replica_that_may_lack_records_does_not_count() {
 }
 
 #[test]
-fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
+fn listing_omits_digest_with_too_few_intact_copies() {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("cart", Bytes::from_static(b"rotten"));
     let request = list(&mut fixture, Bytes::new());
@@ -225,7 +225,7 @@ fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
 }
 
 #[test]
-fn the_digest_of_a_key_is_that_of_a_read() {
+fn listed_digest_matches_get() {
     let mut fixture = Fixture::new(1);
     let mut digests = BTreeSet::new();
     for _ in 0..3 {
@@ -260,7 +260,7 @@ fn with_keys(keys: &[&'static str]) -> Fixture {
 }
 
 #[test]
-fn values_come_from_one_owner_and_only_where_the_copies_agree() {
+fn listing_returns_values_only_where_replicas_agree() {
     let mut fixture = with_keys(&["a", "b", "c", "d"]);
     let request = list_values(&mut fixture, None);
     let sent = fixture.take_range_reads();
@@ -289,7 +289,7 @@ fn values_come_from_one_owner_and_only_where_the_copies_agree() {
 }
 
 #[test]
-fn a_listing_with_values_asks_another_owner_for_a_silent_one() {
+fn listing_with_values_replaces_unresponsive_owner() {
     let mut fixture = with_keys(&["a"]);
     let request = list_values(&mut fixture, None);
     let unresponsive = fixture.take_range_reads()[0].to;
@@ -302,7 +302,7 @@ fn a_listing_with_values_asks_another_owner_for_a_silent_one() {
 }
 
 #[test]
-fn a_listing_ends_with_the_keys_of_its_last_token() {
+fn listing_includes_last_token_and_stops() {
     let mut fixture = Fixture::new(1);
     let mut tokens = ["a", "b", "c"].map(|key| {
         fixture.put(key, |write| write.w = Some(1));
@@ -317,7 +317,7 @@ fn a_listing_ends_with_the_keys_of_its_last_token() {
 }
 
 #[test]
-fn a_cancelled_listing_asks_no_more_replicas() {
+fn cancelled_listing_sends_no_more_requests() {
     let mut fixture = Fixture::new(3);
     let request = list(&mut fixture, Bytes::new());
     assert!(!fixture.take_range_reads().is_empty());

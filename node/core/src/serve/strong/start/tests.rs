@@ -43,7 +43,7 @@ fn get(fixture: &mut Fixture) -> u64 {
 }
 
 #[test]
-fn the_context_of_a_missing_key_allows_one_write() {
+fn missing_strong_key_context_allows_exactly_one_write() {
     let mut fixture = with_strong_bucket();
     let read = get(&mut fixture);
     assert_eq!(fixture.expect_read(read).version, Some(0));
@@ -68,7 +68,7 @@ fn the_context_of_a_missing_key_allows_one_write() {
 }
 
 #[test]
-fn an_operation_id_may_look_like_a_time_in_the_future() {
+fn strong_write_accepts_op_id_resembling_future_time() {
     let mut fixture = with_strong_bucket();
     let id = Bytes::copy_from_slice(&(u128::MAX << 80 | 7 << 76 | 0b10 << 62).to_be_bytes());
     for _ in 0..2 {
@@ -83,7 +83,7 @@ fn an_operation_id_may_look_like_a_time_in_the_future() {
 }
 
 #[test]
-fn an_increment_is_refused_elsewhere_and_quorums_are_refused_here() {
+fn strong_bucket_validates_increments_quorums_and_conditions() {
     let mut fixture = with_strong_bucket();
     let add = |write: &mut WriteRequest| {
         write.update = UpdateKind::Increment;

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_header_is_read_and_damage_costs_only_the_end_of_a_file() {
+    fn decrypt_reads_largest_header_and_truncated_prefix() {
         let mut keys = BackupKeys::default();
         for _ in 0..RECIPIENTS_MAX {
             let identity = age::pq::Identity::generate();

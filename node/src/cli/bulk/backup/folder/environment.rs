@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unrelated_environment_variables_do_not_configure_the_object_store() {
+    fn object_store_ignores_unrelated_environment_variables() {
         let own = [
             "AWS_ENDPOINT",
             "GOOGLE_APPLICATION_CREDENTIALS",

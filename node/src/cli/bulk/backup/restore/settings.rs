@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_floor_covers_the_epochs_of_the_backup_and_has_a_margin_only_in_another_cluster() {
+    fn version_floor_adds_epoch_margin_only_in_other_cluster() {
         let bound = |incarnation, epoch: u64| VersionBound {
             incarnation,
             lead: epoch << 32,

@@ -164,7 +164,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn the_sums_of_sections_fit_the_records_after_every_step(
+    fn section_hashes_match_records_after_every_step(
         steps in prop::collection::vec((0_u8..40, 0..ITEMS, any::<u8>()), 0..200),
     ) {
         let mut model = SectionsModel::start(Rows::new(), Rows::new());

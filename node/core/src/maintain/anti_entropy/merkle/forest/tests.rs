@@ -216,7 +216,7 @@ fn tokens() -> impl Iterator<Item = u64> + Clone {
 }
 
 #[test]
-fn what_is_stored_is_built_and_then_kept_in_step() {
+fn merkle_tree_is_built_from_store_and_tracks_writes() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
@@ -233,7 +233,7 @@ fn what_is_stored_is_built_and_then_kept_in_step() {
 }
 
 #[test]
-fn writes_beside_a_scan_are_counted_once() {
+fn writes_during_scan_are_hashed_once() {
     for notify_late in [false, true] {
         let mut fixture = ForestFixture::new();
         for (n, token) in (1..).zip(tokens()) {
@@ -269,7 +269,7 @@ fn writes_beside_a_scan_are_counted_once() {
 }
 
 #[test]
-fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
+fn audit_detects_lost_corrupt_and_replaced_records() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
@@ -292,7 +292,7 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
 }
 
 #[test]
-fn the_sums_of_a_dropped_bucket_are_no_errors() {
+fn audit_accepts_hashes_of_dropped_bucket() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
@@ -304,7 +304,7 @@ fn the_sums_of_a_dropped_bucket_are_no_errors() {
 }
 
 #[test]
-fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
+fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);

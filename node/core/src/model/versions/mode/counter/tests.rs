@@ -338,35 +338,35 @@ macro_rules! histories {
 }
 
 histories! {
-    the_later_state_of_a_share_wins_over_the_higher_one: "add A 2; settle; add A 3",
-    a_restarted_node_begins_a_new_share: "add A 1; add A 2 cut; take B; add A 3",
-    a_node_without_a_record_begins_a_new_share: "add F 1; handoff F C; add F 2",
-    a_node_that_hears_of_its_lost_increments_begins_a_new_share:
+    merge_keeps_newer_shard_over_higher_total: "add A 2; settle; add A 3",
+    restart_starts_new_shard: "add A 1; add A 2 cut; take B; add A 3",
+    missing_record_starts_new_shard: "add F 1; handoff F C; add F 2",
+    receiving_own_lost_increments_starts_new_shard:
         "add A 1; settle; add A 2; repair A B; damage A; repair C A; add A 3",
-    a_folded_share_is_not_continued: "add G 1; handoff G B; FOLD; commit C; repair A G; add G 2",
-    a_retry_leaves_a_note: "retry A 1; add A 2; retry F 1",
-    a_merge_links_the_copies_of_an_increment: "add A 1 unknown; retry F 1",
-    an_unanswered_increment_becomes_a_note: "add A 1 unknown; retry F 1; add A 2",
-    a_delete_subtracts_what_it_saw_from_a_share_that_grows: "add C 1; read C; delete C; add C 2",
-    an_increment_is_deleted_with_any_of_its_copies: "add A 1 unknown; retry B 1; read B; delete B",
-    a_delete_needs_all_that_its_context_saw: "add B 1; add A 2; read B; delete A",
-    a_context_from_before_a_vote_is_refused: "add F 1; handoff F A; read A; FOLD; delete B; commit C",
-    a_delete_that_saw_the_vote_removes_its_base: "add F 1; handoff F A; FOLD; commit C; read A; delete A",
-    an_expired_count_does_not_join_a_later_window: "ttl 1; add A 1; tick; add C 2",
-    a_share_leaves_its_count_in_the_old_window: "ttl 1; add A 1; settle; tick; add A 2",
-    an_increment_ends_with_its_first_copy: "ttl 2; add B 1 unknown; tick; retry A 1; settle; tick",
-    a_shorter_ttl_holds_for_new_increments: "add A 1; settle; ttl 1; add A 2; add B 3; tick",
-    a_fold_keeps_the_windows_apart:
+    compacted_shard_is_not_reused: "add G 1; handoff G B; FOLD; commit C; repair A G; add G 2",
+    retry_is_tracked_as_duplicate: "retry A 1; add A 2; retry F 1",
+    merge_deduplicates_retried_increment: "add A 1 unknown; retry F 1",
+    unacknowledged_increment_is_tracked_as_duplicate: "add A 1 unknown; retry F 1; add A 2",
+    delete_keeps_later_increments_of_same_shard: "add C 1; read C; delete C; add C 2",
+    deleting_one_copy_deletes_retried_increment: "add A 1 unknown; retry B 1; read B; delete B",
+    delete_is_rejected_if_replica_is_behind_context: "add B 1; add A 2; read B; delete A",
+    delete_context_from_before_compaction_vote_is_rejected: "add F 1; handoff F A; read A; FOLD; delete B; commit C",
+    delete_after_compaction_vote_removes_base: "add F 1; handoff F A; FOLD; commit C; read A; delete A",
+    expired_increment_does_not_count_in_later_window: "ttl 1; add A 1; tick; add C 2",
+    reused_shard_drops_expired_increments: "ttl 1; add A 1; settle; tick; add A 2",
+    retried_increment_expires_with_earliest_copy: "ttl 2; add B 1 unknown; tick; retry A 1; settle; tick",
+    shortened_ttl_applies_to_new_increments: "add A 1; settle; ttl 1; add A 2; add B 3; tick",
+    compaction_preserves_expiry_windows:
         "ttl 2; add F 1; tick; add G 2; handoff F A; handoff G A; FOLD; commit A; tick; tick",
-    only_old_increments_are_folded: "retry A 1; settle; fold; commit A; add F 1",
-    a_commit_needs_a_record_with_its_vote:
+    compaction_skips_recent_increments: "retry A 1; settle; fold; commit A; add F 1",
+    compaction_commit_requires_stored_vote:
         "add F 1; handoff F A; FOLD; commit A; read A; delete A; settle; collect; commit B",
-    a_merge_drops_the_shares_that_the_base_names: "add F 1; handoff F C; FOLD; commit A",
-    a_folded_increment_is_not_noted_again: "add B 1 unknown; retry C 1; FOLD; commit A",
+    merge_drops_compacted_shards: "add F 1; handoff F C; FOLD; commit A",
+    compacted_duplicate_is_not_subtracted_twice: "add B 1 unknown; retry C 1; FOLD; commit A",
 }
 
 #[test]
-fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
+fn increment_id_is_evicted_only_if_old_and_acknowledged() {
     let actor = Actor {
         uuid: NodeUuid::new(1),
         epoch: 1,
@@ -404,7 +404,7 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
 }
 
 #[test]
-fn the_shard_on_which_an_owner_counts_is_not_folded() {
+fn compaction_skips_active_shard_of_owner() {
     let world = CounterModel::run(
         "add B 1; add F 2; handoff F A; settle; age; fold; add B 3; commit C",
         1,
@@ -420,7 +420,7 @@ fn the_shard_on_which_an_owner_counts_is_not_folded() {
 }
 
 #[test]
-fn a_deleted_counter_has_no_value_and_counts_again_from_zero() {
+fn deleted_counter_restarts_from_zero() {
     assert_eq!(CounterModel::run("add A 1; read A; delete A", 9).value(), None);
     assert_eq!(
         CounterModel::run("add A 1; read A; delete A; delete A; add A 2", 9).value(),
@@ -429,7 +429,7 @@ fn a_deleted_counter_has_no_value_and_counts_again_from_zero() {
 }
 
 #[test]
-fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
+fn ttl_starts_at_first_increment_and_resets_on_delete() {
     let value = |history| CounterModel::run(history, 9).value();
     assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
     assert_eq!(
@@ -443,7 +443,7 @@ fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
 }
 
 #[test]
-fn a_slow_clock_neither_shows_nor_joins_a_window_that_has_ended() {
+fn slow_clock_does_not_revive_expired_window() {
     let world = CounterModel::run("ttl 2; add A 1; settle; tick; tick; expire A", 9);
     let (_, replica) = &world.nodes[1];
     assert_eq!(replica.read(1), None);
@@ -502,7 +502,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn every_history_counts_right_and_one_fold_leaves_a_shard_for_each_owner(
+    fn random_histories_match_model_and_compact_fully(
         history in steps(),
         recent_max in select(vec![1, 99]),
     ) {

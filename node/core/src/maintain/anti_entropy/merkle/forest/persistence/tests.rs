@@ -89,7 +89,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn the_stored_trees_fit_the_records_after_every_batch(
+    fn stored_merkle_hashes_match_records_after_every_batch(
         steps in prop::collection::vec(any_step(), 0..60),
     ) {
         let mut fixture = Fixture::new(1);
@@ -129,7 +129,7 @@ proptest! {
 }
 
 #[test]
-fn a_start_loads_the_trees_and_reads_no_record() {
+fn restart_restores_merkle_trees_without_reading_records() {
     let mut fixture = Fixture::new(1);
     for key in keys_sharing_leaves(&fixture) {
         fixture.put(&key, |_| ());
@@ -148,7 +148,7 @@ fn a_start_loads_the_trees_and_reads_no_record() {
 }
 
 #[test]
-fn a_disk_may_be_slow_to_load_the_trees() {
+fn merkle_trees_become_ready_after_stalled_disk_read() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
@@ -162,7 +162,7 @@ fn a_disk_may_be_slow_to_load_the_trees() {
 }
 
 #[test]
-fn without_a_seal_the_trees_are_built_from_the_records() {
+fn invalidated_merkle_trees_are_rebuilt_from_records() {
     let mut fixture = Fixture::new(1);
     for key in keys_sharing_leaves(&fixture) {
         fixture.put(&key, |_| ());
@@ -177,7 +177,7 @@ fn without_a_seal_the_trees_are_built_from_the_records() {
 }
 
 #[test]
-fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
+fn stored_hashes_are_ignored_unless_last_process_renewed_seal() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
@@ -196,7 +196,7 @@ fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
 }
 
 #[test]
-fn a_quarantine_breaks_the_seal() {
+fn quarantine_invalidates_stored_merkle_hashes() {
     let mut fixture = Fixture::new(3);
     fixture.put("key", |write| write.w = Some(1));
     fixture.advance_ms(2_000);
@@ -211,7 +211,7 @@ fn a_quarantine_breaks_the_seal() {
 }
 
 #[test]
-fn a_write_at_another_depth_breaks_the_seal() {
+fn write_after_depth_change_invalidates_stored_hashes() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
@@ -223,7 +223,7 @@ fn a_write_at_another_depth_breaks_the_seal() {
 }
 
 #[test]
-fn a_batch_stores_the_leaves_at_the_depth_of_an_adopted_configuration() {
+fn batch_stores_leaf_hashes_at_newly_adopted_depth() {
     let mut fixture = Fixture::new(3);
     fixture.advance_ms(3_000);
     fixture.node.shared.cluster.limits.tree_depth_thresholds = [1, 1];

@@ -6,7 +6,7 @@ use super::replicas::{Replicas, Request};
 use crate::model::{json::sample, versions::mode::document::edit::EditKind};
 
 #[test]
-fn the_examples_of_the_rfc_hold() {
+fn document_patch_matches_rfc_7396_examples() {
     for [target, patch, result] in sample::RFC_EXAMPLES {
         let mut replicas = Replicas::new();
         replicas.write(0, &Request::new(EditKind::Put, 1, target));
@@ -19,7 +19,7 @@ fn the_examples_of_the_rfc_hold() {
 proptest! {
     /// Each change arrives as a patch or as a put of its result, through any replica and with any date.
     #[test]
-    fn changes_do_what_another_library_does(
+    fn sequential_writes_match_json_patch_crate(
         mut expected in sample::object(),
         changes in vec((sample::object(), 0..3_usize, 0..9_u64, any::<[bool; 2]>()), 1..10),
     ) {

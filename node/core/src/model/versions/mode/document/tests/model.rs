@@ -321,7 +321,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, HistoryStep)>> {
 }
 
 #[test]
-fn all_histories_of_four_steps_agree_with_the_reference() {
+fn all_four_step_histories_match_model() {
     let mut choices = Vec::new();
     for at in 0..2 {
         let patches = [
@@ -341,7 +341,7 @@ fn all_histories_of_four_steps_agree_with_the_reference() {
 }
 
 #[test]
-fn a_late_retry_does_not_let_a_delete_remove_a_patch_that_it_has_not_seen() {
+fn late_retry_does_not_let_delete_remove_unseen_patch() {
     let patch = || HistoryStep::Write(EditKind::Patch, json!({}));
     let steps = [
         (0, patch()),
@@ -357,18 +357,18 @@ fn a_late_retry_does_not_let_a_delete_remove_a_patch_that_it_has_not_seen() {
 
 proptest! {
     #[test]
-    fn histories_with_retries_agree_with_the_reference(steps in steps()) {
+    fn histories_with_retries_match_model(steps in steps()) {
         check_history(&steps, |number| number);
     }
 
     #[test]
-    fn wrong_clocks_only_choose_among_concurrent_values(mut steps in steps()) {
+    fn histories_with_clock_skew_match_model(mut steps in steps()) {
         steps.retain(|(_, step)| !matches!(step, HistoryStep::Retry(_)));
         check_history(&steps, |number| number * 12 % 31);
     }
 
     #[test]
-    fn copies_in_any_order_never_empty_a_field(
+    fn reordered_duplicate_patches_never_empty_field(
         steps in prop::collection::vec((0..3_usize, 0..7_u8), 1..24),
     ) {
         let mut replicas = Replicas::new();
@@ -391,7 +391,7 @@ proptest! {
     }
 
     #[test]
-    fn the_laws_hold_while_documents_expire(
+    fn merge_laws_hold_with_expiry_and_renewal(
         steps in prop::collection::vec((0..3_usize, 0..7_usize, object(), 1..9_u64), 1..24),
     ) {
         let mut replicas = Replicas::new();

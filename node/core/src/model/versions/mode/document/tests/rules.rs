@@ -49,7 +49,7 @@ fn numbered_fields(numbers: Range<u32>) -> Value {
 }
 
 #[test]
-fn changes_of_different_fields_survive_with_their_digits() {
+fn concurrent_patches_of_different_fields_both_survive() {
     let merged = merge_of(
         &[patch(1, r#"{"a":{"y":1.10}}"#)],
         &[patch(2, r#"{"a":{"x":null,"z":2}}"#)],
@@ -58,7 +58,7 @@ fn changes_of_different_fields_survive_with_their_digits() {
 }
 
 #[test]
-fn one_patch_wins_in_all_fields_and_a_conflict_lasts_until_its_field_is_written() {
+fn field_conflict_persists_until_field_is_rewritten() {
     let mut replicas = Replicas::new();
     replicas.write(0, &patch(3, r#"{"a":1,"b":9}"#));
     replicas.write(1, &patch(2, r#"{"a":9,"b":1}"#));
@@ -72,7 +72,7 @@ fn one_patch_wins_in_all_fields_and_a_conflict_lasts_until_its_field_is_written(
 }
 
 #[test]
-fn an_object_wins_over_a_leaf_and_a_removal_takes_only_what_it_has_seen() {
+fn nested_edit_wins_over_concurrent_scalar_or_delete() {
     let edit = [patch(1, r#"{"a":{"y":1}}"#)];
     assert_eq!(
         merge_of(&edit, &[patch(2, r#"{"a":2}"#)]),
@@ -91,7 +91,7 @@ fn an_object_wins_over_a_leaf_and_a_removal_takes_only_what_it_has_seen() {
 }
 
 #[test]
-fn a_copy_brings_back_nothing_and_keeps_its_other_fields() {
+fn retried_patch_does_not_resurrect_replaced_fields() {
     let first = patch(1, r#"{"a":1,"b":1,"c":1}"#);
     let retry = first.resent();
     assert_eq!(
@@ -101,7 +101,7 @@ fn a_copy_brings_back_nothing_and_keeps_its_other_fields() {
 }
 
 #[test]
-fn a_copy_spares_what_was_written_since_the_first_attempt() {
+fn retried_patch_keeps_later_writes() {
     let first = patch(1, r#"{"a":1,"b":null}"#);
     let retry = first.resent();
     assert_eq!(
@@ -111,7 +111,7 @@ fn a_copy_spares_what_was_written_since_the_first_attempt() {
 }
 
 #[test]
-fn requests_that_reuse_an_id_lose_nothing() {
+fn patches_with_reused_op_id_both_survive() {
     assert_eq!(
         merge_of(&[patch(1, r#"{"a":1}"#)], &[patch(1, r#"{"b":22}"#)]),
         r#"{"a":1,"b":22}"#
@@ -119,7 +119,7 @@ fn requests_that_reuse_an_id_lose_nothing() {
 }
 
 #[test]
-fn a_concurrent_write_does_not_hide_two_writes_whose_copies_replace_each_other() {
+fn mutually_replacing_retries_survive_concurrent_write() {
     let [one, two] = [patch(1, r#"{"a":1}"#), patch(2, r#"{"a":2}"#)];
     let mut replicas = Replicas::new();
     for (at, request) in [(0, &one), (0, &two), (1, &two), (1, &one)] {
@@ -131,7 +131,7 @@ fn a_concurrent_write_does_not_hide_two_writes_whose_copies_replace_each_other()
 
 /// Here "nothing that was replaced comes back" cannot hold, because each value was replaced by the other.
 #[test]
-fn of_two_writes_whose_copies_replace_each_other_the_later_stays() {
+fn mutually_replacing_retries_keep_later_value() {
     let [one, two] = [patch(1, r#"{"a":1}"#), patch(2, r#"{"a":2}"#)];
     assert_eq!(
         merge_of(&[one.clone(), two.clone()], &[two, one]),
@@ -140,7 +140,7 @@ fn of_two_writes_whose_copies_replace_each_other_the_later_stays() {
 }
 
 #[test]
-fn the_later_of_such_writes_stays_although_both_have_replaced_a_still_later_one() {
+fn mutually_replacing_retries_do_not_revive_third_value() {
     let [one, two, last] = [1, 2, 3].map(|at| patch(at, &format!(r#"{{"a":{at}}}"#)));
     assert_eq!(
         merge_of(&[last.clone(), one.clone(), two.clone()], &[last, two, one]),
@@ -150,7 +150,7 @@ fn the_later_of_such_writes_stays_although_both_have_replaced_a_still_later_one(
 
 /// Each coordinator gives such a write its own date, so the second copy of each outranks all else.
 #[test]
-fn one_of_two_undated_writes_that_replace_each_other_stays_beside_a_concurrent_value() {
+fn undated_mutually_replacing_retries_keep_one_value() {
     let undated = |number, at| {
         let mut request = patch(number, &format!(r#"{{"a":{number}}}"#));
         request.write.sent_ms = Some(NOW_MS);
@@ -171,7 +171,7 @@ fn one_of_two_undated_writes_that_replace_each_other_stays_beside_a_concurrent_v
 /// The second write keeps the first value as a reserve. A late copy then replaces the second write, and
 /// disappears in the merge, because the other side has replaced its twin.
 #[test]
-fn a_reserve_stays_hidden_when_a_late_copy_comes_and_goes() {
+fn superseded_value_stays_hidden_after_late_retry() {
     for first_at in [3, 5] {
         let mut second = patch(4, r#"{"a":2}"#);
         second.write.sent_ms = Some(NOW_MS);
@@ -187,7 +187,7 @@ fn a_reserve_stays_hidden_when_a_late_copy_comes_and_goes() {
 }
 
 #[test]
-fn a_copy_with_an_old_context_does_not_uncover_a_leaf_that_an_object_has_replaced() {
+fn stale_retry_does_not_revive_scalar_replaced_by_object() {
     for (leaf_at, twice_at) in [(3, 1), (3, 6), (5, 1), (5, 6)] {
         let mut replicas = starting_with(&put(0, "{}"));
         let twice = patch(twice_at, r#"{"a":{"y":1}}"#).with_context(&replicas.context(0));
@@ -203,7 +203,7 @@ fn a_copy_with_an_old_context_does_not_uncover_a_leaf_that_an_object_has_replace
 }
 
 #[test]
-fn a_put_changes_only_what_differs_from_what_was_read() {
+fn put_with_context_writes_only_changed_fields() {
     for count in [5, 127, 128, 1_000] {
         let mut document = numbered_fields(0..count);
         let mut replicas = starting_with(&put(0, &document.to_string()));
@@ -218,7 +218,7 @@ fn a_put_changes_only_what_differs_from_what_was_read() {
 }
 
 #[test]
-fn a_put_of_a_large_document_merges_although_both_writers_change_half_of_it() {
+fn large_document_put_merges_with_concurrent_patch() {
     for theirs in [":1", ":null"] {
         let mut document = numbered_fields(0..1_000);
         let mut replicas = starting_with(&put(0, &document.to_string()));
@@ -235,7 +235,7 @@ fn a_put_of_a_large_document_merges_although_both_writers_change_half_of_it() {
 }
 
 #[test]
-fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
+fn put_is_rejected_if_changed_fields_cannot_be_determined() {
     // A large document in which both have changed one field, and a small one that has expired.
     for (count, end_ms) in [(1_000, 50), (2, 10)] {
         let mut document = numbered_fields(0..count);
@@ -250,13 +250,13 @@ fn a_put_is_refused_if_nothing_tells_what_its_writer_has_changed() {
 
 /// No order of the two writes gives this result. But each removal has seen what it has taken.
 #[test]
-fn two_writes_whose_copies_remove_the_fields_of_each_other_both_succeed() {
+fn mutually_replacing_put_retries_leave_empty_document() {
     let [one, two] = [put(1, r#"{"a":1}"#), put(2, r#"{"b":2}"#)];
     assert_eq!(merge_of(&[one.clone(), two.clone()], &[two, one]), "{}");
 }
 
 #[test]
-fn a_renewal_saves_the_fields_that_it_has_seen_from_an_expiry_on_the_other_side() {
+fn renewal_restores_fields_expired_on_other_replica() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
     replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
     replicas.write(1, &patch(6, r#"{"b":1}"#));
@@ -268,7 +268,7 @@ fn a_renewal_saves_the_fields_that_it_has_seen_from_an_expiry_on_the_other_side(
 }
 
 #[test]
-fn only_a_put_with_a_ttl_writes_all_its_fields_if_the_document_has_expired_since_it_was_read() {
+fn put_on_document_expired_since_read_requires_ttl() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
     let late = put(11, r#"{"a":0,"b":1}"#).with_context(&replicas.context(0));
     assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
@@ -277,7 +277,7 @@ fn only_a_put_with_a_ttl_writes_all_its_fields_if_the_document_has_expired_since
 }
 
 #[test]
-fn a_renewal_elsewhere_brings_back_nothing_that_a_late_put_has_read_and_replaced() {
+fn concurrent_renewal_does_not_revive_replaced_fields() {
     for is_created_again in [false, true] {
         let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
         let read = replicas.context(1);
@@ -291,7 +291,7 @@ fn a_renewal_elsewhere_brings_back_nothing_that_a_late_put_has_read_and_replaced
 }
 
 #[test]
-fn a_coordinator_that_lacks_what_was_read_refuses() {
+fn write_is_rejected_if_coordinator_is_behind_context() {
     let mut replicas = Replicas::new();
     replicas.write(0, &put(0, r#"{"a":0,"b":0}"#));
     let removal = patch(1, r#"{"a":null}"#).with_context(&replicas.context(0));
@@ -299,7 +299,7 @@ fn a_coordinator_that_lacks_what_was_read_refuses() {
 }
 
 #[test]
-fn a_condition_notices_each_kind_of_change() {
+fn if_match_fails_after_patch_removal_or_delete() {
     for change in [patch(1, r#"{"a":1}"#), patch(1, r#"{"a":null}"#), delete(1)] {
         let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
         let mut request = patch(2, "{}").with_context(&replicas.context(0));
@@ -314,7 +314,7 @@ fn a_condition_notices_each_kind_of_change() {
 }
 
 #[test]
-fn blind_puts_restore_conflicts_and_a_whole_put_ends_them() {
+fn blind_puts_add_conflicts_and_full_put_resolves_them() {
     let mut replicas = starting_with(&put(5, r#"{"a":{"x":1},"b":1}"#));
     replicas.write(
         0,
@@ -333,7 +333,7 @@ fn blind_puts_restore_conflicts_and_a_whole_put_ends_them() {
 }
 
 #[test]
-fn a_write_without_a_context_replaces_the_same_fields_before_and_after_an_expiry() {
+fn write_without_context_also_replaces_expired_fields() {
     for at in [9, 11] {
         for (write, expected) in [
             (put(at, r#"{"c":1}"#), r#"{"c":1}"#),
@@ -348,7 +348,7 @@ fn a_write_without_a_context_replaces_the_same_fields_before_and_after_an_expiry
 }
 
 #[test]
-fn a_renewal_keeps_the_whole_document_although_a_replica_has_expired_it() {
+fn renewal_restores_document_expired_on_other_replica() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
     replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
     replicas.write(1, &patch(6, r#"{"b":1}"#));
@@ -360,7 +360,7 @@ fn a_renewal_keeps_the_whole_document_although_a_replica_has_expired_it() {
 }
 
 #[test]
-fn removing_an_expired_document_keeps_its_dot() {
+fn document_expiry_preserves_dot() {
     let [mut removed, stored, _] = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10)).states;
     assert!(removed.expire(NOW_MS + 10));
     assert_eq!(removed.siblings[0].0, stored.siblings[0].0);
@@ -371,7 +371,7 @@ fn renew(at: u64, end: u64) -> Request {
 }
 
 #[test]
-fn no_write_without_a_ttl_undoes_a_concurrent_renewal() {
+fn write_without_ttl_keeps_concurrent_renewal() {
     let first = put(0, r#"{"a":0}"#);
     for first in [first.clone().expiring_at(10), first.clone().expiring_at(90), first] {
         for write in [
@@ -394,7 +394,7 @@ fn no_write_without_a_ttl_undoes_a_concurrent_renewal() {
 }
 
 #[test]
-fn a_renewal_outlasts_the_copy_of_a_patch_that_has_seen_it() {
+fn renewal_survives_retried_patch() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
     let twice = patch(2, r#"{"a":1}"#);
     replicas.write(0, &renew(1, 50));
@@ -406,7 +406,7 @@ fn a_renewal_outlasts_the_copy_of_a_patch_that_has_seen_it() {
 }
 
 #[test]
-fn a_renewal_neither_undoes_a_concurrent_delete_nor_applies_to_the_next_document() {
+fn renewal_has_no_effect_after_concurrent_delete() {
     assert_eq!(merge_of(&[renew(2, 50)], &[delete(1)]), "");
     for is_merged_first in [false, true] {
         let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
@@ -422,7 +422,7 @@ fn a_renewal_neither_undoes_a_concurrent_delete_nor_applies_to_the_next_document
 }
 
 #[test]
-fn renewals_do_not_accumulate() {
+fn repeated_renewals_store_one_entry() {
     let mut replicas = starting_with(&put(0, "{}"));
     for at in 1..10 {
         replicas.write(0, &renew(at, at + 2));
@@ -431,7 +431,7 @@ fn renewals_do_not_accumulate() {
 }
 
 #[test]
-fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed_one() {
+fn if_match_fails_after_expiry_or_gc_but_not_renewal() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#).expiring_at(10));
     let mut request = patch(11, r#"{"b":1}"#).with_context(&replicas.context(0));
     request.precondition = Precondition::Match;
@@ -447,7 +447,7 @@ fn a_condition_fails_on_an_expired_or_collected_document_and_passes_on_a_renewed
 }
 
 #[test]
-fn a_patch_after_expiry_revives_nothing_whether_it_sees_the_document_or_not() {
+fn patch_after_expiry_does_not_revive_old_fields() {
     for at in [0, 1] {
         let mut replicas = Replicas::new();
         replicas.write(0, &put(0, r#"{"a":0}"#).expiring_at(10));
@@ -458,7 +458,7 @@ fn a_patch_after_expiry_revives_nothing_whether_it_sees_the_document_or_not() {
 }
 
 #[test]
-fn a_document_that_outgrew_a_limit_can_shrink_but_not_grow() {
+fn oversized_document_can_shrink_but_not_grow() {
     let long = "x".repeat(40_000);
     for halves in [
         [numbered_fields(0..1_000), numbered_fields(1_000..2_000)],
@@ -477,7 +477,7 @@ fn a_document_that_outgrew_a_limit_can_shrink_but_not_grow() {
 }
 
 #[test]
-fn a_patch_counts_the_top_fields_that_come_and_go() {
+fn patch_counts_added_and_removed_top_level_fields() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"c":0,"z":0}"#));
     replicas.write(
         0,
@@ -488,7 +488,7 @@ fn a_patch_counts_the_top_fields_that_come_and_go() {
 }
 
 #[test]
-fn compaction_keeps_the_actors_of_live_fields() {
+fn vector_pruning_keeps_actors_of_live_fields() {
     let mut replicas = starting_with(&put(0, r#"{"a":0}"#));
     for restart in 1..=3 {
         replicas.allocators[0] = DotAllocator::new(uuid(1), restart * 10, 100);
@@ -500,7 +500,7 @@ fn compaction_keeps_the_actors_of_live_fields() {
 }
 
 #[test]
-fn a_delta_gives_the_same_state_as_the_whole_record() {
+fn document_delta_merges_like_full_record() {
     let mut replicas = Replicas::new();
     for at in 0..25 {
         replicas.converge();
@@ -519,7 +519,7 @@ fn a_delta_gives_the_same_state_as_the_whole_record() {
 }
 
 #[test]
-fn the_size_follows_the_fields_and_not_the_history() {
+fn record_size_does_not_grow_with_patch_count() {
     let mut replicas = Replicas::new();
     let mut now = 0;
     for patches in [20, 5_000] {

@@ -84,7 +84,7 @@ const fn rejected(why: OpRejection) -> OpResult {
 }
 
 #[test]
-fn a_number_is_what_an_increment_writes() {
+fn increment_rejects_overflow_and_non_canonical_numbers() {
     let mut key = StrongKey::default();
     assert_eq!(key.new_op(Update::Increment(-3)), incremented(1, -3));
     assert_eq!(
@@ -111,7 +111,7 @@ fn a_number_is_what_an_increment_writes() {
 }
 
 #[test]
-fn a_value_grows_up_to_the_maximum() {
+fn append_is_rejected_beyond_value_size_limit() {
     let mut key = StrongKey::default();
     let half = || Update::Append(Bytes::from_static(&[b'x'; 50]));
     assert_eq!(key.new_op(half()), applied(1));
@@ -122,7 +122,7 @@ fn a_value_grows_up_to_the_maximum() {
 }
 
 #[test]
-fn a_condition_is_about_the_version_or_about_a_missing_value() {
+fn conditional_write_checks_version_or_absence() {
     let mut key = StrongKey::default();
     let mut id = 0;
     let mut put = |key: &mut StrongKey, condition| {
@@ -152,7 +152,7 @@ fn a_condition_is_about_the_version_or_about_a_missing_value() {
 }
 
 #[test]
-fn a_repeated_operation_gets_its_first_answer() {
+fn retry_returns_original_outcome() {
     let mut key = StrongKey::default();
     let add = command(7, Update::Increment(1));
     assert_eq!(key.run(&add, NOW_MS), incremented(1, 1));
@@ -171,7 +171,7 @@ fn a_repeated_operation_gets_its_first_answer() {
 }
 
 #[test]
-fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
+fn rejection_is_stored_if_other_proposer_may_retry() {
     for may_run_elsewhere in [false, true] {
         let mut key = StrongKey::default();
         key.new_op(set("v"));
@@ -188,7 +188,7 @@ fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
 }
 
 #[test]
-fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
+fn retry_of_evicted_op_returns_unknown_outcome() {
     let mut key = StrongKey::default();
     let add = command(7, Update::Increment(1));
     key.run(&add, NOW_MS);
@@ -213,7 +213,7 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
 }
 
 #[test]
-fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
+fn op_sent_after_dedup_horizon_is_applied() {
     let forgot = || {
         let mut key = StrongKey::default();
         key.new_op(Update::Increment(1));
@@ -234,7 +234,7 @@ fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
 }
 
 #[test]
-fn an_expired_value_is_deleted_by_whoever_finds_it() {
+fn read_deletes_expired_value() {
     let mut key = StrongKey::default();
     let short = StrongCommand {
         expires_at_ms: Some(NOW_MS + 5),
@@ -261,7 +261,7 @@ fn an_expired_value_is_deleted_by_whoever_finds_it() {
 }
 
 #[test]
-fn operations_of_one_proposal_see_each_other() {
+fn commands_of_one_proposal_apply_in_order() {
     let commands = [
         command(1, Update::Increment(1)),
         command(2, Update::Increment(1)),
@@ -279,7 +279,7 @@ fn operations_of_one_proposal_see_each_other() {
 }
 
 #[test]
-fn a_renewed_value_outlives_its_first_expiry() {
+fn renewal_extends_expiry() {
     let mut key = StrongKey::default();
     for (id, update, ms) in [(1, set("open"), 5), (2, Update::Renew, 50)] {
         let expires_at_ms = Some(NOW_MS + ms);
@@ -300,7 +300,7 @@ fn patch(text: &str) -> Update {
 }
 
 #[test]
-fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
+fn patches_of_one_proposal_see_earlier_writes() {
     let too_large = format!(r#"{{"b":null,"x":"{}"}}"#, "x".repeat(100));
     let (commands, expected): (Vec<_>, Vec<_>) = [
         (1, patch(r#"{"a":1}"#), applied(1)),
@@ -327,7 +327,7 @@ fn each_patch_of_a_proposal_sees_exactly_the_writes_before_it() {
 }
 
 #[test]
-fn a_patch_never_makes_an_object_that_the_next_one_cannot_read() {
+fn patch_is_rejected_beyond_field_limit() {
     let mut key = StrongKey::default();
     let full: serde_json::Value = (0..json::FIELDS_MAX).map(|n| (n.to_string(), n)).collect();
     for (id, text, result) in [
