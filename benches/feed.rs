@@ -24,7 +24,11 @@ const WAITERS: usize = 10_000;
 const CPU_WINDOW: Duration = Duration::from_secs(20);
 
 /// Writes one key after the other, and prints how long after its start and its answer each was `await_change`.
-async fn measure_delivery(name: &str, mut put: impl AsyncFnMut(String), mut await_change: impl AsyncFnMut(String)) {
+async fn measure_delivery(
+    name: &str,
+    mut put: impl AsyncFnMut(String),
+    mut await_change: impl AsyncFnMut(String),
+) {
     let mut from_start = Vec::new();
     let mut from_response = Vec::new();
     for number in 0..PUTS {
@@ -59,7 +63,8 @@ async fn measure_etcd_watch(address: String) {
     let all = etcd_client::WatchOptions::new().with_all_keys();
     let mut watch = etcd.watch("", Some(all)).await.unwrap();
     let put = async |key| drop(etcd.put(key, "value", None).await.unwrap());
-    let await_change = async |_| while watch.message().await.unwrap().unwrap().events().is_empty() {};
+    let await_change =
+        async |_| while watch.message().await.unwrap().unwrap().events().is_empty() {};
     measure_delivery("etcd's watch", put, await_change).await;
 }
 
@@ -73,10 +78,16 @@ fn cpu_time(id: &str) -> Duration {
 /// Prints the share of a core that each of the processes in `NODE_PIDS` uses.
 async fn print_cpu_usage(label: &str) {
     let ids = env::var("NODE_PIDS").unwrap_or_default();
-    let before: Vec<_> = ids.split_whitespace().map(|id| (id, cpu_time(id))).collect();
+    let before: Vec<_> = ids
+        .split_whitespace()
+        .map(|id| (id, cpu_time(id)))
+        .collect();
     sleep(CPU_WINDOW).await;
     for (id, before) in before {
-        let percent = 100.0 * cpu_time(id).saturating_sub(before).div_duration_f64(CPU_WINDOW);
+        let percent = 100.0
+            * cpu_time(id)
+                .saturating_sub(before)
+                .div_duration_f64(CPU_WINDOW);
         eprintln!("{label}: process {id} uses {percent:.1} % of a core");
     }
 }

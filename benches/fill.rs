@@ -7,9 +7,9 @@
 use std::{env, error::Error, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{BucketId, RecordKey, MERKLE_SEAL_KEY, Table, Write, format};
+use quorate_core::storage::{BucketId, MERKLE_SEAL_KEY, RecordKey, Table, Write, format};
 use quorate_ring::{Ring, Token};
-use quorate_store::{ScanBounds, DiskEngine, DiskOptions, Engine as _, Persist};
+use quorate_store::{DiskEngine, DiskOptions, Engine as _, Persist, ScanBounds};
 
 type BoxResult<T = ()> = Result<T, Box<dyn Error>>;
 

@@ -16,7 +16,8 @@ use quorate_core::{
         gc_epoch::GcEpoch,
         limits::Limits,
         versions::{
-            ContextKey, ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, coordinate,
+            ApplyOutcome, ContextKey, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite,
+            coordinate,
         },
     },
     node::{Node, Options, StoredRing},
@@ -29,7 +30,7 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch};
-use quorate_store::{Durability, MemoryEngine, CommitWorker};
+use quorate_store::{CommitWorker, Durability, MemoryEngine};
 use quorate_wire::{GetRequest, Request, Response, WriteRequest, WriterPool};
 
 const VALUE: &[u8] = &[0x5a; 100];
@@ -69,7 +70,8 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         now_ms: 1,
     };
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(number), 1, 100);
-    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(Some(state), &mut dot_allocator, write)
+    let ApplyOutcome::NewVersion { version_set, .. } =
+        coordinate(Some(state), &mut dot_allocator, write)
     else {
         panic!("a new write creates a version");
     };
@@ -189,9 +191,8 @@ impl Cluster {
             Member::new(name, &format!("{name}:7400"), "a", 1).expect("it is well formed")
         });
         let partitions = Partitions::new(256).expect("a power of two");
-        let ring = Arc::new(
-            Ring::initial(members.to_vec(), partitions, 7, 3).expect("there are members"),
-        );
+        let ring =
+            Arc::new(Ring::initial(members.to_vec(), partitions, 7, 3).expect("there are members"));
         let now = Moment {
             mono: Instant::START,
             wall_ms: 1_750_000_000_000,
@@ -331,5 +332,11 @@ fn bench_requests(c: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, bench_merges, bench_merkle, bench_codec, bench_requests);
+criterion_group!(
+    benches,
+    bench_merges,
+    bench_merkle,
+    bench_codec,
+    bench_requests
+);
 criterion_main!(benches);

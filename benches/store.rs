@@ -7,9 +7,9 @@ use std::{hint::black_box, time::Duration};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use quorate_core::storage::{Command, Table, IoId, Write};
+use quorate_core::storage::{Command, IoId, Table, Write};
 use quorate_store::{
-    ScanBounds, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, CommitWorker,
+    CommitWorker, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, ScanBounds,
     fdatasync_probe,
 };
 

@@ -203,7 +203,10 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
             });
         }
     }
-    RunComparison { metrics, samples_are_runs }
+    RunComparison {
+        metrics,
+        samples_are_runs,
+    }
 }
 
 /// Returns the value of a quantity in each complete second after the warm-up.
@@ -344,8 +347,11 @@ mod tests {
 
     #[test]
     fn confidence_interval_contains_true_ratio_and_excludes_one() {
-        let Ratio { ratio, interval } =
-            bootstrap_ratio(&noisy_samples(1, 100.0, 60), &noisy_samples(2, 120.0, 60), false);
+        let Ratio { ratio, interval } = bootstrap_ratio(
+            &noisy_samples(1, 100.0, 60),
+            &noisy_samples(2, 120.0, 60),
+            false,
+        );
         let (low, high) = interval.unwrap();
         assert!(
             low > 1.0 && low < 1.2 && high > 1.2 && high < 1.3,

@@ -107,7 +107,9 @@ impl NodeFault {
 }
 
 /// Returns the actions that bring back the nodes that the `injected` faults have left stopped or paused.
-pub(crate) fn recovery_actions<'a>(injected: impl IntoIterator<Item = &'a NodeFault>) -> Vec<NodeFault> {
+pub(crate) fn recovery_actions<'a>(
+    injected: impl IntoIterator<Item = &'a NodeFault>,
+) -> Vec<NodeFault> {
     let mut actions: Vec<NodeFault> = Vec::new();
     for fault in injected {
         actions.retain(|action| action.name() != fault.name());

@@ -20,9 +20,9 @@ use tokio::{
 
 use crate::{
     driver::{Driver as _, Servers, http::Http},
+    options::ConnectionsOptions,
     runner::internal_error,
     system_stats::{ProcessUsage, Processes},
-    options::ConnectionsOptions,
 };
 
 const BUCKET: &str = "default";
@@ -38,12 +38,18 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     setrlimit(Resource::RLIMIT_NOFILE, files, files).map_err(internal_error)?;
     let read = |name: &str| {
         let path = options.dir.join(name);
-        fs::read_to_string(&path).map_err(|error| internal_error(format!("{}: {error}", path.display())))
+        fs::read_to_string(&path)
+            .map_err(|error| internal_error(format!("{}: {error}", path.display())))
     };
     let servers = Servers {
         addresses: vec![options.http.clone()],
         password: Some(read("http.token")?.trim().to_owned()),
-        pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal_error)?],
+        pids: vec![
+            read("node1/node.pid")?
+                .trim()
+                .parse()
+                .map_err(internal_error)?,
+        ],
     };
     let mut node = Processes::from_pids(&servers.pids);
     let mut usage = || node.usage().pop().unwrap_or_default();
@@ -176,13 +182,18 @@ async fn measure_floods(
         let bytes: Arc<str> = bytes.into();
         let mut flood = JoinSet::new();
         for _ in 0..count {
-            flood.spawn(run_flood_connection(options.http.clone(), bytes.clone(), behaviour));
+            flood.spawn(run_flood_connection(
+                options.http.clone(),
+                bytes.clone(),
+                behaviour,
+            ));
         }
         sleep(step / 2).await;
         let flooded = gets_per_second(&victims, step).await?;
         flood.shutdown().await;
         let ratio = flooded / alone;
-        let line = format!("gets/s: {alone:.0} alone, {flooded:.0} beside {count} {name}: {ratio:.2}");
+        let line =
+            format!("gets/s: {alone:.0} alone, {flooded:.0} beside {count} {name}: {ratio:.2}");
         writeln!(io::stdout(), "{line}").map_err(internal_error)?;
         sleep(step / 2).await;
     }

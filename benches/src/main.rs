@@ -6,35 +6,35 @@
 //! which `store_comparison` starts for a comparison.
 
 mod compare;
-mod http_connections;
 mod driver;
 mod fault;
 mod html;
+mod http_connections;
 mod key_distribution;
-mod write_ledger;
-mod progress;
-mod runner;
-mod system_stats;
 mod options;
 mod pacer;
-mod store_comparison;
+mod progress;
 mod quorums;
 mod report;
+mod runner;
 mod stats;
+mod store_comparison;
+mod system_stats;
 mod terminal;
 mod traffic;
 mod units;
 mod value;
 mod worker;
+mod write_ledger;
 
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser as _;
 use quorate_wire::ErrorBody;
 
-use runner::internal_error;
 use options::{BenchCli, BenchCommand, RunOptions};
 use report::FaultEvent;
+use runner::internal_error;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -511,8 +511,14 @@ mod tests {
 
     #[test]
     fn key_distribution_defaults_by_workload() {
-        assert_eq!(run(&["--workload", "d"]).unwrap().distribution(), KeyDist::Latest);
-        assert_eq!(run(&["--workload", "a"]).unwrap().distribution(), KeyDist::Zipf);
+        assert_eq!(
+            run(&["--workload", "d"]).unwrap().distribution(),
+            KeyDist::Latest
+        );
+        assert_eq!(
+            run(&["--workload", "a"]).unwrap().distribution(),
+            KeyDist::Zipf
+        );
         let explicit = run(&["--workload", "d", "--key-dist", "uniform"]).unwrap();
         assert_eq!(explicit.distribution(), KeyDist::Uniform);
     }

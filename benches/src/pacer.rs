@@ -66,7 +66,9 @@ impl Pacer {
 
     /// Lets clients start operations as these become due. Blocks its thread until `stop`.
     pub(crate) fn release_due_ops(&self) {
-        let Some(open_loop) = &self.open_loop else { return };
+        let Some(open_loop) = &self.open_loop else {
+            return;
+        };
         while !open_loop.due_permits.is_closed() {
             let now = self.started.elapsed();
             let released = open_loop.released.load(Ordering::Relaxed);
@@ -76,7 +78,9 @@ impl Pacer {
             open_loop.due_permits.add_permits(more);
             let released = released + more as u64;
             open_loop.released.store(released, Ordering::Relaxed);
-            let left = open_loop.scheduled_time(released).saturating_sub(self.started.elapsed());
+            let left = open_loop
+                .scheduled_time(released)
+                .saturating_sub(self.started.elapsed());
             thread::sleep(left.clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }

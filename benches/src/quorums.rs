@@ -39,11 +39,11 @@ use self::results::{ProbeOutcome, ProbeRead, QuorumResults};
 use crate::{
     driver::quorate::{connect, warn_of_unoptimised_nodes},
     fault,
-    progress::progress_bar,
-    runner::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
     options::QuorumsOptions,
     pacer::Pacer,
-    terminal::{shutdown_signal, print_note},
+    progress::progress_bar,
+    runner::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
+    terminal::{print_note, shutdown_signal},
 };
 
 const VALUE: &[u8] = &[b'q'; 100];

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::{
     compare, html,
-    system_stats::{ProcessUsage, command_line},
     options::RunOptions,
     stats::{OpStats, micros},
+    system_stats::{ProcessUsage, command_line},
     terminal::{print_note, table},
     traffic::TrafficCounters,
     units,
@@ -159,7 +159,9 @@ impl RunReport {
     /// Returns true if no acknowledged write was lost, none was applied twice, and no overwritten
     /// value reappeared.
     pub(crate) fn has_no_anomalies(&self) -> bool {
-        self.lost_writes.unwrap_or(0) == 0 && self.total.duplicated == 0 && self.total.resurrected == 0
+        self.lost_writes.unwrap_or(0) == 0
+            && self.total.duplicated == 0
+            && self.total.resurrected == 0
     }
 
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
@@ -321,8 +323,10 @@ impl RunReport {
                 "CPU: {nodes} per op in all nodes together, {own} in this process"
             ));
             let memory = self.process_usage.iter();
-            let memory =
-                memory.map(|used| used.resident_bytes.map_or_else(|| "down".to_owned(), units::size));
+            let memory = memory.map(|used| {
+                used.resident_bytes
+                    .map_or_else(|| "down".to_owned(), units::size)
+            });
             let memory: Vec<_> = memory.collect();
             lines.push(format!("memory of each node: {}", memory.join(", ")));
         }

@@ -25,16 +25,16 @@ use crate::{
     driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
     fault::FaultSchedule,
     key_distribution::KeyChooser,
-    write_ledger::{WriteLedger, ReadCheck},
-    progress::{ProgressDisplay, progress_bar},
-    system_stats::{self, Processes},
     options::{OpMix, RunOptions},
     pacer::Pacer,
-    report::{FaultEvent, RunReport, IntervalSample},
+    progress::{ProgressDisplay, progress_bar},
+    report::{FaultEvent, IntervalSample, RunReport},
     stats::OpStats,
+    system_stats::{self, Processes},
     terminal,
     value::KeyNames,
     worker::{InsertTracker, LoadClient, OwnRecord, RunState},
+    write_ledger::{ReadCheck, WriteLedger},
 };
 
 /// Most attempts to read or write a record before or after the measurement.

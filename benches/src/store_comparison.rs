@@ -19,13 +19,13 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use self::{
     cluster::LocalCluster,
     contender::Contender,
-    results_table::{RoundResult, ResultsTable},
+    results_table::{ResultsTable, RoundResult},
 };
 use crate::{
+    options::{OpMix, PeersOptions, RunOptions, StoreProduct},
     runner::{self, internal_error},
     system_stats,
-    options::{OpMix, PeersOptions, StoreProduct, RunOptions},
-    terminal::{shutdown_signal, print_note},
+    terminal::{print_note, shutdown_signal},
     units,
 };
 
@@ -45,7 +45,10 @@ pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
 }
 
 async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
-    let runs = [options.run_options(OpMix::Put)?, options.run_options(OpMix::Get)?];
+    let runs = [
+        options.run_options(OpMix::Put)?,
+        options.run_options(OpMix::Get)?,
+    ];
     let mut contenders = Contender::ALL.to_vec();
     contenders.retain(|contender| !options.without.contains(&contender.product()));
     let settings = describe_setup(options)?;
@@ -103,7 +106,11 @@ fn describe_setup(options: &PeersOptions) -> Result<String, ErrorBody> {
         humantime::format_duration(options.duration),
         humantime::format_duration(options.warm_up),
     )];
-    for product in [StoreProduct::Quorate, StoreProduct::Etcd, StoreProduct::Valkey] {
+    for product in [
+        StoreProduct::Quorate,
+        StoreProduct::Etcd,
+        StoreProduct::Valkey,
+    ] {
         if !options.without.contains(&product) {
             lines.push(cluster::describe(product, options)?);
         }

@@ -118,7 +118,9 @@ impl Processes {
     pub(crate) fn traffic(&self) -> Option<TrafficCounters> {
         let nodes = self.0.iter().map(|watched| match &watched.source {
             PidSource::Fixed(_) => None,
-            PidSource::File(path) => TrafficCounters::scrape_node(&path.with_file_name("node.toml")),
+            PidSource::File(path) => {
+                TrafficCounters::scrape_node(&path.with_file_name("node.toml"))
+            }
         });
         let nodes: Vec<_> = nodes.collect::<Option<_>>()?;
         nodes.into_iter().reduce(TrafficCounters::plus)
@@ -228,7 +230,9 @@ pub(crate) fn quorate_binary() -> PathBuf {
 
 /// Returns the command line of this process without its passwords, quoted for a shell.
 pub(crate) fn command_line() -> String {
-    let arguments: Vec<String> = env::args().map(|argument| without_password(&argument)).collect();
+    let arguments: Vec<String> = env::args()
+        .map(|argument| without_password(&argument))
+        .collect();
     // Quoting fails only for a NUL byte, which no argument can contain.
     shlex::try_join(arguments.iter().map(String::as_str)).unwrap_or_default()
 }

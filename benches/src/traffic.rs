@@ -72,7 +72,9 @@ mod tests {
 
     #[test]
     fn message_and_sync_totals_are_parsed_from_metrics() {
-        let response = format!("HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n");
+        let response = format!(
+            "HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n"
+        );
         let traffic = parse(&response).unwrap();
         assert_eq!((traffic.messages, traffic.syncs), (40, 30));
         assert_eq!(parse(&format!("{MESSAGES_METRIC} 40\n")), None);

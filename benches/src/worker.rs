@@ -17,11 +17,11 @@ use rand_pcg::Pcg64Mcg;
 use crate::{
     driver::Driver,
     key_distribution::KeyChooser,
-    write_ledger::WriteLedger,
     options::{OpMix, RunOptions},
     pacer::Pacer,
     stats::{OpKind, OpStats},
     value::{self, KeyNames},
+    write_ledger::WriteLedger,
 };
 
 /// The state that all clients of a run share.
@@ -131,7 +131,9 @@ impl<D: Driver> LoadClient<D> {
     }
 
     async fn get(&mut self, due: Instant) {
-        let record = self.read_chooser.next(&mut self.rng, self.shared.record_count());
+        let record = self
+            .read_chooser
+            .next(&mut self.rng, self.shared.record_count());
         self.read(record, due).await;
     }
 
@@ -142,7 +144,10 @@ impl<D: Driver> LoadClient<D> {
         let acked = shared.ledger.acknowledged(record);
         let started = Instant::now();
         let count = self.rng.random_range(1..=100);
-        let values = shared.driver.scan(&shared.key_names.key(record), count).await;
+        let values = shared
+            .driver
+            .scan(&shared.key_names.key(record), count)
+            .await;
         shared.with_stats(|stats| match values {
             Ok(values) => {
                 stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
@@ -248,7 +253,9 @@ impl<D: Driver> LoadClient<D> {
                 let ended = Instant::now();
                 owned.context = context;
                 shared.ledger.acknowledge(owned.record, owned.sequence);
-                shared.with_stats(|stats| stats.record_success(OpKind::Put, ended - due, ended - started));
+                shared.with_stats(|stats| {
+                    stats.record_success(OpKind::Put, ended - due, ended - started)
+                });
                 Ok(())
             }
             Err(body) => {

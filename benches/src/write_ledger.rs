@@ -82,7 +82,11 @@ impl WriteLedger {
             .unwrap_or_else(PoisonError::into_inner);
         unknown_writes.count += 1;
         if unknown_writes.count <= UNKNOWN_WRITES_MAX {
-            unknown_writes.by_record.entry(record).or_default().push(number);
+            unknown_writes
+                .by_record
+                .entry(record)
+                .or_default()
+                .push(number);
         }
     }
 
@@ -119,7 +123,9 @@ impl WriteLedger {
         if values.len() < 2 {
             return result;
         }
-        let mut returned: Vec<u64> = numbers().filter(|number| *number > self.first_sequence).collect();
+        let mut returned: Vec<u64> = numbers()
+            .filter(|number| *number > self.first_sequence)
+            .collect();
         returned.sort_unstable();
         result.duplicated = returned.windows(2).any(|pair| pair[0] == pair[1]);
         let unknown_writes = self
@@ -180,7 +186,10 @@ mod tests {
             }
         );
         assert!(check_values(&ledger, &[4, 5, 6]).resurrected);
-        assert!(!check_values(&ledger, &[1, 6]).resurrected, "of an earlier run");
+        assert!(
+            !check_values(&ledger, &[1, 6]).resurrected,
+            "of an earlier run"
+        );
     }
 
     #[test]

@@ -458,7 +458,11 @@ impl BucketSettings {
     /// Turns the bucket's [feed](crate::Feed) on. A consumer may then be away for as long as `retention`. Zero
     /// turns it off.
     pub fn feed(mut self, retention: Duration) -> Self {
-        self.0.feed_ms = Some(if retention.is_zero() { 0 } else { millis_ceil(retention) });
+        self.0.feed_ms = Some(if retention.is_zero() {
+            0
+        } else {
+            millis_ceil(retention)
+        });
         self
     }
 

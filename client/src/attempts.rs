@@ -15,16 +15,16 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Span;
 
 use crate::{
-    node_connection::{NodeConnection, SendError, PendingResponse},
-    node_link::{DialCause, DialError, InFlightGuard, NodeLink},
-    pool::Pool,
     backpressure::AdmissionQueue,
-    retry::{Backoff, RetryPolicy},
+    node_connection::{NodeConnection, PendingResponse, SendError},
+    node_link::{DialCause, DialError, InFlightGuard, NodeLink},
     node_selection::Preference,
+    pool::Pool,
+    retry::{Backoff, RetryPolicy},
     routing_table::Route,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, QuerySource,
+    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
     WatchedRead, WriteReply, compat,
 };
 
@@ -84,11 +84,15 @@ impl AttemptResult {
     fn needs_failover(&self) -> bool {
         match self {
             Self::Response(Response::Feed(page)) => page.stalled,
-            Self::Response(Response::Error(error)) => RetryPolicy::of(error.code) != RetryPolicy::Never,
-            Self::Response(_) | Self::InvalidRequest(_) => false,
-            Self::NotSent(_) | Self::Denied(_) | Self::QueueFull(..) | Self::Slow | Self::NoResponse(_) => {
-                true
+            Self::Response(Response::Error(error)) => {
+                RetryPolicy::of(error.code) != RetryPolicy::Never
             }
+            Self::Response(_) | Self::InvalidRequest(_) => false,
+            Self::NotSent(_)
+            | Self::Denied(_)
+            | Self::QueueFull(..)
+            | Self::Slow
+            | Self::NoResponse(_) => true,
         }
     }
 }
@@ -217,10 +221,12 @@ impl RetryState<'_> {
                     return Ok(response);
                 }
                 AttemptResult::NotSent(reason) => {
-                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                    self.last_transport_error =
+                        Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                 }
                 AttemptResult::Denied(reason) => {
-                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
+                    self.last_transport_error =
+                        Some(ErrorBody::new(ErrorCode::Denied, reason.clone()));
                     denial = Some(reason);
                 }
                 AttemptResult::QueueFull(limit, reason) => {
@@ -229,11 +235,14 @@ impl RetryState<'_> {
                 AttemptResult::Slow => {}
                 AttemptResult::NoResponse(reason) => {
                     self.maybe_applied |= self.idempotency != Idempotency::Read;
-                    self.last_transport_error = Some(ErrorBody::new(ErrorCode::Unavailable, reason));
+                    self.last_transport_error =
+                        Some(ErrorBody::new(ErrorCode::Unavailable, reason));
                     // The first failover needs no budget, so that the loss of one node fails nothing.
                     let is_free = self.attempts == 1 && Instant::now() < self.deadline;
                     // A second attempt of an operation with `Idempotency::AtMostOnce` could apply it twice.
-                    if self.idempotency == Idempotency::AtMostOnce || !(is_free || self.try_spend_retry()) {
+                    if self.idempotency == Idempotency::AtMostOnce
+                        || !(is_free || self.try_spend_retry())
+                    {
                         return Err(self.final_error());
                     }
                 }
@@ -250,7 +259,10 @@ impl RetryState<'_> {
             Idempotency::Read => Preference::LowestDelay,
             Idempotency::Idempotent | Idempotency::AtMostOnce => Preference::First,
         };
-        let choose = |tried: &[Arc<NodeLink>]| self.pool.choose_node(route(self.request), preference, tried);
+        let choose = |tried: &[Arc<NodeLink>]| {
+            self.pool
+                .choose_node(route(self.request), preference, tried)
+        };
         if is_long_poll(self.request) {
             self.pool.failover.choose(&self.tried, choose)
         } else {
@@ -307,8 +319,9 @@ impl RetryState<'_> {
             .get_or_insert_with(|| Backoff::new(seed))
             .next_delay();
         let until = Instant::now() + delay + pause;
-        let is_rejected_write =
-            self.idempotency != Idempotency::Read && self.last_node_error.is_some() && !self.maybe_applied;
+        let is_rejected_write = self.idempotency != Idempotency::Read
+            && self.last_node_error.is_some()
+            && !self.maybe_applied;
         let reserve = if is_rejected_write {
             self.no_retry_window
         } else {
@@ -325,7 +338,10 @@ impl RetryState<'_> {
     /// `UnknownOutcome`.
     fn final_error(&mut self) -> ErrorBody {
         // Prefer an error that a node returned to a connection failure: it tells the caller more.
-        let last = self.last_node_error.take().or_else(|| self.last_transport_error.take());
+        let last = self
+            .last_node_error
+            .take()
+            .or_else(|| self.last_transport_error.take());
         let last = last.unwrap_or_else(|| {
             ErrorBody::new(
                 ErrorCode::Unavailable,
@@ -395,7 +411,9 @@ impl RetryState<'_> {
                     format!("limit {limit} is reached: {node} is not keeping up with requests");
                 return AttemptResult::QueueFull(limit, reason);
             }
-            Err(SendError::Encode(error)) => return AttemptResult::InvalidRequest(error.to_string()),
+            Err(SendError::Encode(error)) => {
+                return AttemptResult::InvalidRequest(error.to_string());
+            }
         };
         let attempt = PendingAttempt {
             pending,
@@ -431,7 +449,10 @@ impl RetryState<'_> {
             Ok(Err(reason)) if reason.cause == DialCause::CertificateRejected => {
                 Err(AttemptResult::Denied(format!("{}: {reason}", link.label())))
             }
-            Ok(Err(reason)) => Err(AttemptResult::NotSent(format!("{}: {reason}", link.label()))),
+            Ok(Err(reason)) => Err(AttemptResult::NotSent(format!(
+                "{}: {reason}",
+                link.label()
+            ))),
             Err(_) => {
                 let reason = format!("{}: {}", link.label(), DialError::timed_out(link));
                 Err(AttemptResult::NotSent(reason))
@@ -444,13 +465,17 @@ impl RetryState<'_> {
     async fn wait(&mut self, attempt: PendingAttempt) -> AttemptResult {
         // Hedge only reads, but not key listings: they are always slow, and a second listing would
         // read the same disks.
-        let may_hedge = self.idempotency == Idempotency::Read && !matches!(self.request, Request::Keys(_));
+        let may_hedge =
+            self.idempotency == Idempotency::Read && !matches!(self.request, Request::Keys(_));
         let skips_hedge = !may_hedge || self.pool.is_pinned() || self.slow_attempt.is_some();
         if skips_hedge {
             return self.wait_until(attempt, self.deadline).await;
         }
-        let stalled_at = attempt.started + attempt.link.slow_threshold() + extra_hedge_delay(self.request);
-        let outcome = self.wait_until(attempt, stalled_at.min(self.deadline)).await;
+        let stalled_at =
+            attempt.started + attempt.link.slow_threshold() + extra_hedge_delay(self.request);
+        let outcome = self
+            .wait_until(attempt, stalled_at.min(self.deadline))
+            .await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, AttemptResult::Slow)
             && !(self.next_link().is_some() && self.try_spend_retry())
@@ -537,7 +562,9 @@ async fn first_response(
             else => HedgeOutcome::Current(None),
         }
     };
-    timeout_at(until, both).await.unwrap_or(HedgeOutcome::TimedOut)
+    timeout_at(until, both)
+        .await
+        .unwrap_or(HedgeOutcome::TimedOut)
 }
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that

@@ -176,7 +176,9 @@ impl Bucket {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
     /// map whose keys are lists.
     pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
-        Ok(self.put(key, to_json(value)?).content_type(json_content_type()))
+        Ok(self
+            .put(key, to_json(value)?)
+            .content_type(json_content_type()))
     }
 
     /// Sets and removes fields of a JSON object, in a document bucket or a strong one. The patch is a JSON
@@ -194,7 +196,8 @@ impl Bucket {
     /// # }
     /// ```
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: impl Into<Bytes>) -> Put {
-        self.put(key, patch).with_update_kind(quorate_wire::UpdateKind::Patch)
+        self.put(key, patch)
+            .with_update_kind(quorate_wire::UpdateKind::Patch)
     }
 
     /// Sends a value as a [`patch`](Self::patch). Serde writes `None` as `null`, which **removes** the field;

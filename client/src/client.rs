@@ -11,12 +11,12 @@ use tracing::{Instrument as _, field};
 
 use crate::{
     attempts::{self, Idempotency},
+    backpressure::Timeout,
     error::ConnectError,
     ids::OpId,
-    pool::{Pool, ClientSettings},
-    profile::Profile,
-    backpressure::Timeout,
     io_runtime::IoRuntime,
+    pool::{ClientSettings, Pool},
+    profile::Profile,
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -253,7 +253,9 @@ impl Client {
             let _turn = self.pool.clock_sync_lock.lock().await;
             if !self.pool.clock.is_fresh(begun) {
                 // The write itself will report why no node answers.
-                let _ = self.call(Request::Ring, Idempotency::Read, Some(timeout)).await;
+                let _ = self
+                    .call(Request::Ring, Idempotency::Read, Some(timeout))
+                    .await;
             }
         };
         let _ = timeout_at(begun + timeout, fetch_time).await;
@@ -286,7 +288,11 @@ impl Client {
         let permit = if self.skips_queue {
             None
         } else {
-            Some(attempts::queue_of(&self.pool, request).admit(0, limit).await?)
+            Some(
+                attempts::queue_of(&self.pool, request)
+                    .admit(0, limit)
+                    .await?,
+            )
         };
         let time_left = permit
             .as_ref()

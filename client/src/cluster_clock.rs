@@ -37,7 +37,8 @@ impl TimeEstimate {
     }
 
     fn is_fresh(&self, now: Instant, wall: SystemTime) -> bool {
-        let was_suspended = self.wall + now.saturating_duration_since(self.observed_at) + PRECISE_RTT_MAX < wall;
+        let was_suspended =
+            self.wall + now.saturating_duration_since(self.observed_at) + PRECISE_RTT_MAX < wall;
         now <= self.fresh_until && !was_suspended
     }
 }
@@ -72,8 +73,9 @@ impl ClusterClock {
 
     /// True if the estimate can date a write that has `begun` then. Otherwise the client asks a node first.
     pub(crate) fn is_fresh(&self, begun: Instant) -> bool {
-        self.estimate()
-            .is_some_and(|current| begun <= current.observed_at || current.is_fresh(Instant::now(), wall_clock()))
+        self.estimate().is_some_and(|current| {
+            begun <= current.observed_at || current.is_fresh(Instant::now(), wall_clock())
+        })
     }
 
     /// Drops the estimate, because a node has found it wrong or none could confirm it.

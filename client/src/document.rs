@@ -47,7 +47,8 @@ fn apply_diff(
     before: &RawValue,
     after: &RawValue,
 ) -> serde_json::Result<Box<RawValue>> {
-    let [Some(stored), Some(old), Some(new)] = [stored, raw_bytes(before), raw_bytes(after)].map(fields)
+    let [Some(stored), Some(old), Some(new)] =
+        [stored, raw_bytes(before), raw_bytes(after)].map(fields)
     else {
         return Ok(after.to_owned());
     };

@@ -106,7 +106,9 @@ pub(crate) async fn open(
         Err(why) => {
             // If the node closed the connection, report its close reason, which says more than the
             // stream error.
-            let why = connection.close_reason().map_or(why, |gone| classify_error(&gone));
+            let why = connection
+                .close_reason()
+                .map_or(why, |gone| classify_error(&gone));
             connection.close(close::HELLO.into(), b"");
             Err(why)
         }

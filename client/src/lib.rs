@@ -149,34 +149,34 @@
 #![warn(clippy::missing_errors_doc)]
 
 pub mod admin;
+mod attempts;
+mod backpressure;
 pub mod blocking;
 mod bucket;
-mod attempts;
 mod client;
 mod cluster_clock;
-mod handshake;
 mod document;
 mod error;
 mod failover;
+mod handshake;
 mod ids;
-mod node_connection;
+mod io_runtime;
 mod latency;
+mod node_connection;
 mod node_link;
+mod node_selection;
 mod ops;
 mod pending_requests;
 mod pool;
 mod profile;
-mod backpressure;
-mod retry;
-mod node_selection;
-mod io_runtime;
-mod session;
-mod sibling;
-mod routing_table;
-#[doc(hidden)]
-pub mod tls;
 #[doc(hidden)]
 pub mod raw;
+mod retry;
+mod routing_table;
+mod session;
+mod sibling;
+#[doc(hidden)]
+pub mod tls;
 #[doc(hidden)]
 pub mod transport;
 

@@ -24,7 +24,9 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{pending_requests::PendingRequests, node_selection::NEARBY_RTT_MARGIN, transport::close};
+use crate::{
+    node_selection::NEARBY_RTT_MARGIN, pending_requests::PendingRequests, transport::close,
+};
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request,
     frame::{append_cancel, kind},
@@ -135,7 +137,11 @@ impl NodeConnection {
         tracker.spawn(connection.clone().pace_long_polls());
         tracker.spawn(connection.clone().remeasure_rtt());
         tracker.spawn(connection.clone().write_loop(send));
-        tracker.spawn(connection.clone().read_loop(receive, reader, on_ring_update));
+        tracker.spawn(
+            connection
+                .clone()
+                .read_loop(receive, reader, on_ring_update),
+        );
         connection
     }
 
@@ -205,7 +211,11 @@ impl NodeConnection {
     /// Admits another group of long polls whenever the node has read one. They have no early answer, but the
     /// node reads in order, so the answer to a later request shows that.
     async fn pace_long_polls(self: Arc<Self>) {
-        while let Ok(group) = self.unread_long_polls.acquire_many(LONG_POLL_GROUP.into()).await {
+        while let Ok(group) = self
+            .unread_long_polls
+            .acquire_many(LONG_POLL_GROUP.into())
+            .await
+        {
             group.forget();
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.response().await;
@@ -219,7 +229,9 @@ impl NodeConnection {
     /// delayed.
     async fn remeasure_rtt(self: Arc<Self>) {
         let mut pause = REMEASURE_RTT_AFTER;
-        while timeout(pause, self.quic.closed()).await.is_err() && self.min_rtt() > NEARBY_RTT_MARGIN {
+        while timeout(pause, self.quic.closed()).await.is_err()
+            && self.min_rtt() > NEARBY_RTT_MARGIN
+        {
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.response().await;
             }
@@ -281,7 +293,9 @@ impl NodeConnection {
                 liveness.last_received = now - PROBE_AFTER;
             }
             let unresponsive_for = now.duration_since(liveness.last_received);
-            if unresponsive_for < PROBE_AFTER || (liveness.probe_sent && unresponsive_for < UNRESPONSIVE_AFTER) {
+            if unresponsive_for < PROBE_AFTER
+                || (liveness.probe_sent && unresponsive_for < UNRESPONSIVE_AFTER)
+            {
                 return;
             }
             liveness.probe_sent = true;
@@ -460,9 +474,18 @@ mod tests {
 
     #[test]
     fn dispatch_yields_between_groups_of_get_responses() {
-        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD), [GETS_PER_YIELD]);
-        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD + 1), [GETS_PER_YIELD, 1]);
-        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, 1_000), [250; DISPATCH_GROUPS_MAX]);
+        assert_eq!(
+            dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD),
+            [GETS_PER_YIELD]
+        );
+        assert_eq!(
+            dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD + 1),
+            [GETS_PER_YIELD, 1]
+        );
+        assert_eq!(
+            dispatch_group_sizes(kind::GET_REPLY, 1_000),
+            [250; DISPATCH_GROUPS_MAX]
+        );
         assert_eq!(dispatch_group_sizes(kind::WRITE_REPLY, 1_000), [1_000]);
     }
 }

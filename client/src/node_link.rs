@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::{
     error::ConnectError,
-    node_connection::NodeConnection,
     latency::LatencyEstimator,
-    retry::Backoff,
+    node_connection::NodeConnection,
     node_selection::{Candidate, LinkHealth},
+    retry::Backoff,
     transport::ConnectFailure,
 };
 
@@ -68,7 +68,9 @@ impl DialError {
         let message = format!("{node}: {self}");
         match self.cause {
             DialCause::Transient | DialCause::TimedOut => None,
-            DialCause::CertificateRejected | DialCause::Denied => Some(ConnectError::Denied(message)),
+            DialCause::CertificateRejected | DialCause::Denied => {
+                Some(ConnectError::Denied(message))
+            }
             DialCause::OtherSite => Some(ConnectError::Site(message)),
         }
     }
@@ -101,8 +103,11 @@ struct NodeStats {
 impl NodeStats {
     /// True if the node has unanswered requests, and has been silent for much longer than its usual latency.
     fn is_unresponsive(&self, now: Instant) -> bool {
-        let waited = self.waiting_since.map(|waiting_since| now.duration_since(waiting_since));
-        self.in_flight > 0 && waited.is_some_and(|waited| 2 * self.latency.slow_threshold() < waited)
+        let waited = self
+            .waiting_since
+            .map(|waiting_since| now.duration_since(waiting_since));
+        self.in_flight > 0
+            && waited.is_some_and(|waited| 2 * self.latency.slow_threshold() < waited)
     }
 }
 
@@ -147,7 +152,9 @@ impl NodeLink {
 
     /// The connection, if it is open.
     pub(crate) fn connection(&self) -> Option<Arc<NodeConnection>> {
-        self.connection.load_full().filter(|connection| !connection.is_closed())
+        self.connection
+            .load_full()
+            .filter(|connection| !connection.is_closed())
     }
 
     pub(crate) fn on_dial_started(&self, now: Instant) {
@@ -157,7 +164,11 @@ impl NodeLink {
     /// Returns until when a request waits for a connection to this node, before it tries another node.
     pub(crate) fn failover_at(&self, now: Instant) -> Instant {
         let is_dialling = self.dial_lock.try_lock().is_err();
-        let began = self.dial_state().began.filter(|_| is_dialling).unwrap_or(now);
+        let began = self
+            .dial_state()
+            .began
+            .filter(|_| is_dialling)
+            .unwrap_or(now);
         (began + FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
     }
 
@@ -184,15 +195,24 @@ impl NodeLink {
 
     /// The error of the last connection attempt, if it failed.
     pub(crate) fn last_error(&self) -> Option<DialError> {
-        self.dial_state().last_failure.as_ref().map(|(error, _)| error.clone())
+        self.dial_state()
+            .last_failure
+            .as_ref()
+            .map(|(error, _)| error.clone())
     }
 
     /// Returns the node's health, load and latency, for routing. If the node is not connected, also
     /// asks the background maintenance task to connect.
     pub(crate) fn candidate(&self, replica: bool, now: Instant) -> Candidate {
-        let unsent = self.connection.load().as_ref().and_then(|connection| connection.unsent());
+        let unsent = self
+            .connection
+            .load()
+            .as_ref()
+            .and_then(|connection| connection.unsent());
         let mut stats = self.stats();
-        if stats.rtt_measured_at.is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
+        if stats
+            .rtt_measured_at
+            .is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
             && let Some(connection) = self.connection.load().as_ref()
         {
             stats.min_rtt = connection.min_rtt();
@@ -275,7 +295,9 @@ impl NodeLink {
     }
 
     fn dial_state(&self) -> MutexGuard<'_, DialState> {
-        self.dial_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dial_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

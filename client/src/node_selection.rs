@@ -144,7 +144,9 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, random: u64
     let cost = |at: &usize| candidates[*at].expected_delay_us();
     match preference {
         Preference::First => match tied[..] {
-            [first, second, ..] if WRITE_REROUTE_FACTOR * cost(&second) < cost(&first) => Some(second),
+            [first, second, ..] if WRITE_REROUTE_FACTOR * cost(&second) < cost(&first) => {
+                Some(second)
+            }
             _ => tied.first().copied(),
         },
         Preference::LowestDelay | Preference::Batched => {
@@ -240,7 +242,10 @@ mod tests {
             in_flight: 9,
             ..replica()
         };
-        assert_eq!(pick_counts(&[busy, replica()], Preference::First), [0, 3000]);
+        assert_eq!(
+            pick_counts(&[busy, replica()], Preference::First),
+            [0, 3000]
+        );
     }
 
     #[test]
@@ -299,7 +304,10 @@ mod tests {
         };
         // Because of its queue, the near node is expected to take four milliseconds; the far node
         // takes three.
-        assert_eq!(pick_counts(&[near, far], Preference::LowestDelay), [0, 3000]);
+        assert_eq!(
+            pick_counts(&[near, far], Preference::LowestDelay),
+            [0, 3000]
+        );
     }
 
     #[test]
@@ -310,12 +318,22 @@ mod tests {
             latency: latency * MS,
             ..replica()
         };
-        for preference in [Preference::First, Preference::LowestDelay, Preference::Batched] {
+        for preference in [
+            Preference::First,
+            Preference::LowestDelay,
+            Preference::Batched,
+        ] {
             let nodes = [at(40, 82), at(40, 0), at(1, 43)];
             assert_eq!(pick_counts(&nodes, preference), [0, 0, 3000]);
-            assert_eq!(pick_counts(&[at(1, 900), at(40, 82)], preference), [0, 3000]);
+            assert_eq!(
+                pick_counts(&[at(1, 900), at(40, 82)], preference),
+                [0, 3000]
+            );
         }
-        assert_eq!(pick_counts(&[at(3, 5), at(1, 5)], Preference::First), [3000, 0]);
+        assert_eq!(
+            pick_counts(&[at(3, 5), at(1, 5)], Preference::First),
+            [3000, 0]
+        );
     }
 
     #[test]
@@ -328,10 +346,17 @@ mod tests {
             unresponsive: true,
             ..replica()
         };
-        for preference in [Preference::First, Preference::LowestDelay, Preference::Batched] {
+        for preference in [
+            Preference::First,
+            Preference::LowestDelay,
+            Preference::Batched,
+        ] {
             for degraded in [slow, unresponsive] {
                 assert_eq!(pick_counts(&[degraded, replica()], preference), [0, 3000]);
-                assert_eq!(pick_counts(&[degraded, non_replica()], preference), [0, 3000]);
+                assert_eq!(
+                    pick_counts(&[degraded, non_replica()], preference),
+                    [0, 3000]
+                );
                 let down = with_health(replica(), LinkHealth::Down);
                 assert_eq!(pick_counts(&[degraded, down], preference), [3000, 0]);
             }

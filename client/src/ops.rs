@@ -5,10 +5,10 @@ pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod keys;
 pub(crate) mod lock;
+mod long_poll;
 pub(crate) mod query;
 mod scope;
 pub(crate) mod update;
-mod long_poll;
 pub(crate) mod write;
 
 pub(crate) use scope::{OpScope, millis_ceil};

@@ -24,17 +24,17 @@ use tokio_util::{
 };
 
 use crate::{
+    backpressure::{AdmissionQueue, Timeout},
     cluster_clock::ClusterClock,
-    handshake,
     error::ConnectError,
     failover::Failover,
+    handshake,
     ids::OpId,
+    io_runtime::IoRuntime,
     node_connection::NodeConnection,
     node_link::{DialCause, DialError, FAILOVER_AFTER, NodeLink},
-    profile::Profile,
-    backpressure::{AdmissionQueue, Timeout},
     node_selection::{Preference, splitmix64},
-    io_runtime::IoRuntime,
+    profile::Profile,
     routing_table::{Route, RoutingInputs, RoutingTable},
     tls::Credentials,
     transport,
@@ -230,7 +230,10 @@ impl Pool {
     }
 
     /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
-    async fn connect_to_any_seed(self: &Arc<Self>, seeds: &[Arc<NodeLink>]) -> Option<(usize, Arc<NodeConnection>)> {
+    async fn connect_to_any_seed(
+        self: &Arc<Self>,
+        seeds: &[Arc<NodeLink>],
+    ) -> Option<(usize, Arc<NodeConnection>)> {
         let mut dials = JoinSet::new();
         let mut seeds = seeds.iter().enumerate();
         loop {
@@ -239,7 +242,9 @@ impl Pool {
                 let seed = seed.clone();
                 dials.spawn(async move {
                     let _guard = seed.dial_lock.lock().await;
-                    pool.dial(&seed).await.map(|connection| (position, connection))
+                    pool.dial(&seed)
+                        .await
+                        .map(|connection| (position, connection))
                 });
             }
             tokio::select! {
@@ -341,11 +346,19 @@ impl Pool {
                 let (send, receive) = opened.streams;
                 let reader = opened.reader;
                 let tracker = &self.tracker;
-                let connection =
-                    NodeConnection::start(quic, hello, send, receive, reader, tracker, on_ring_update);
+                let connection = NodeConnection::start(
+                    quic,
+                    hello,
+                    send,
+                    receive,
+                    reader,
+                    tracker,
+                    on_ring_update,
+                );
                 link.on_connected(connection.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
-                    self.tracker.spawn(refresh_ring(self.clone(), connection.clone()));
+                    self.tracker
+                        .spawn(refresh_ring(self.clone(), connection.clone()));
                 }
                 Ok(connection)
             }
@@ -465,13 +478,19 @@ impl Pool {
     /// Reuses a connection to a seed address as the connection to the ring member that answered there.
     fn reuse_seed_connection(&self, connection: Arc<NodeConnection>) {
         let table = self.routing_table.load();
-        if let Some(link) = table.as_ref().and_then(|table| table.link(connection.node())) {
+        if let Some(link) = table
+            .as_ref()
+            .and_then(|table| table.link(connection.node()))
+        {
             link.on_connected(connection);
         }
     }
 
     fn epoch(&self) -> u64 {
-        self.routing_table.load().as_ref().map_or(0, |table| table.epoch())
+        self.routing_table
+            .load()
+            .as_ref()
+            .map_or(0, |table| table.epoch())
     }
 
     /// An open connection to any member of the ring.
@@ -563,7 +582,11 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
     let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&connection)).await;
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
-        Err(error) => tracing::debug!(node = connection.node(), error, "cannot fetch the newer ring"),
+        Err(error) => tracing::debug!(
+            node = connection.node(),
+            error,
+            "cannot fetch the newer ring"
+        ),
     }
 }
 

@@ -3,9 +3,9 @@
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply,
-    MaintenanceRequest, BatchWriteOutcome, WriteBatchRequest, QueryReply, Request, Response, Restore,
-    RingRequest, RingStatus, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
+    BatchWriteOutcome, BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply,
+    MaintenanceReply, MaintenanceRequest, QueryReply, Request, Response, Restore, RingRequest,
+    RingStatus, WriteBatchRequest, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -50,7 +50,9 @@ pub async fn get(mut get: Get) -> Result<GetReply> {
 #[must_use]
 pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     let mut client = client.clone();
-    client.write_guard = client.write_guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
+    client.write_guard = client
+        .write_guard
+        .or_else(|| bucket.id.map(WriteGuard::BucketId));
     client
 }
 
@@ -79,7 +81,11 @@ pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply
 
 /// Sends puts as one [page](WriteBatchRequest) to a replica of the first key, and returns their outcomes in the
 /// same order. Each put needs an operation id. A page that may have been applied is not sent again.
-pub async fn write_batch(client: &Client, bucket: &str, puts: Vec<Put>) -> Result<Vec<BatchWriteOutcome>> {
+pub async fn write_batch(
+    client: &Client,
+    bucket: &str,
+    puts: Vec<Put>,
+) -> Result<Vec<BatchWriteOutcome>> {
     let count = puts.len();
     let writes = puts.into_iter().map(|put| WriteRequest {
         op_id: put.op_id.map(OpId::to_bytes).unwrap_or_default(),
@@ -145,7 +151,9 @@ pub async fn query(query: &Query) -> Result<QueryReply> {
 
 /// Sends a maintenance request, which must not be `Drain`.
 pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
-    let response = client.call(request.with_timeout(0), Idempotency::Read, None).await?;
+    let response = client
+        .call(request.with_timeout(0), Idempotency::Read, None)
+        .await?;
     let Response::Maintenance(reply) = response else {
         return Err(unexpected_response(&response).into());
     };

@@ -45,7 +45,10 @@ impl RoutingTable {
                 .and_then(|old| old.links.get(&member.id))
                 .filter(|link| link.address == member.address);
             let link = existing.cloned().unwrap_or_else(|| {
-                Arc::new(NodeLink::new(Some(member.name.clone()), member.address.clone()))
+                Arc::new(NodeLink::new(
+                    Some(member.name.clone()),
+                    member.address.clone(),
+                ))
             });
             (member.id, link)
         });
@@ -121,9 +124,9 @@ impl RoutingTable {
             Route::Key(bucket, key) => {
                 let token = Token::of(self.ring.seed(), bucket, key);
                 let partition = self.ring.partitions().of(token);
-                let owners = self
-                    .ring
-                    .preference_list(&self.site, partition, self.replica_count(bucket));
+                let owners =
+                    self.ring
+                        .preference_list(&self.site, partition, self.replica_count(bucket));
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 eligible.add(replicas.filter(untried), true, inputs.now);
                 if let Some(good) = eligible.healthy_replica(preference, inputs.random) {
@@ -211,7 +214,11 @@ mod tests {
         }
     }
 
-    fn failover_order(table: &RoutingTable, seeds: &[Arc<NodeLink>], route: Route<'_>) -> Vec<String> {
+    fn failover_order(
+        table: &RoutingTable,
+        seeds: &[Arc<NodeLink>],
+        route: Route<'_>,
+    ) -> Vec<String> {
         let mut tried: Vec<Arc<NodeLink>> = Vec::new();
         let first = Preference::First;
         while let Some(link) = table.choose(seeds, route, first, &tried, inputs(0)) {
@@ -264,9 +271,15 @@ mod tests {
             link.unwrap().clone()
         };
         let now = Instant::now();
-        let requests: Vec<_> = (0..300).map(|random| choose(random).begin_request(now)).collect();
+        let requests: Vec<_> = (0..300)
+            .map(|random| choose(random).begin_request(now))
+            .collect();
         let in_flight = |link: &Arc<NodeLink>| link.candidate(true, now).in_flight;
-        assert!(table.links().all(|link| (98..=102).contains(&in_flight(link))));
+        assert!(
+            table
+                .links()
+                .all(|link| (98..=102).contains(&in_flight(link)))
+        );
         drop(requests);
         assert!(table.links().all(|link| in_flight(link) == 0));
     }

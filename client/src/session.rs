@@ -16,7 +16,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
-use self::context_cache::{BucketKey, ObservedContext, ContextCache};
+use self::context_cache::{BucketKey, ContextCache, ObservedContext};
 use crate::{
     client::Client,
     error::Result,
@@ -212,7 +212,10 @@ impl SessionWrite {
     /// the same context; otherwise a node would take them for different operations.
     pub(crate) fn context_for(&self, op_id: Option<OpId>) -> Option<Context> {
         match op_id {
-            Some(id) => self.session.contexts().first_attempt_context(id, self.context.clone()),
+            Some(id) => self
+                .session
+                .contexts()
+                .first_attempt_context(id, self.context.clone()),
             None => self.context.clone(),
         }
     }
@@ -241,7 +244,9 @@ impl SessionWrite {
             on_owners: reply.hinted == 0,
             has_unread_values: unread || reply.unread_context.is_some(),
         };
-        self.session.contexts().record_write(&self.key, sent, observed);
+        self.session
+            .contexts()
+            .record_write(&self.key, sent, observed);
     }
 }
 

@@ -1,19 +1,19 @@
 //! QUIC for all programs of Quorate: settings, sockets, keys, and how a host is dialled.
 
 mod connect;
+mod dns;
 mod endpoint;
 pub(crate) mod failure;
-mod dns;
 pub(crate) mod settings;
 
 use quinn::Connection;
 
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
-    connect::{connect, connect_any, client_endpoint},
+    connect::{client_endpoint, connect, connect_any},
+    dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind},
     failure::ConnectFailure,
-    dns::{DnsFailure, Resolver},
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 

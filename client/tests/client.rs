@@ -4,18 +4,18 @@
 
 mod support;
 
+#[path = "client/api_pitfalls.rs"]
+mod api_pitfalls;
 #[path = "client/backpressure.rs"]
 mod backpressure;
+#[path = "client/batches_and_sessions.rs"]
+mod batches_and_sessions;
 #[path = "client/connecting.rs"]
 mod connecting;
 #[path = "client/documents.rs"]
 mod documents;
-#[path = "client/batches_and_sessions.rs"]
-mod batches_and_sessions;
 #[path = "client/routing_and_retries.rs"]
 mod routing_and_retries;
-#[path = "client/api_pitfalls.rs"]
-mod api_pitfalls;
 
 use std::{
     collections::BTreeSet,
@@ -28,14 +28,12 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_client::{
-    Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, raw,
-};
+use quorate_client::{Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, raw};
 use quorate_wire::{
     BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
 use support::{
-    mock_cluster::{MockCluster, Handler, Reaction, MockStore, error},
+    mock_cluster::{Handler, MockCluster, MockStore, Reaction, error},
     wait_until,
 };
 use tokio::time::Instant;
@@ -495,7 +493,10 @@ async fn client_of_other_cluster_is_denied() {
     let other = MockCluster::start(1, store_handler());
     let mut profile = cluster.profile.clone();
     profile.nodes = other.profile.nodes.clone();
-    let client = Client::builder(&profile).timeout(LONG_TIMEOUT).connect().await;
+    let client = Client::builder(&profile)
+        .timeout(LONG_TIMEOUT)
+        .connect()
+        .await;
     assert!(matches!(client, Err(ConnectError::Denied(_))), "{client:?}");
 }
 

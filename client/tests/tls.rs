@@ -115,7 +115,10 @@ async fn connect_any_skips_unreachable_addresses() {
     });
     // One address that cannot be reached, and one that never answers.
     let unresponsive = std::net::UdpSocket::bind(LOOPBACK).unwrap();
-    let addresses = ["[::1]:1".parse().unwrap(), unresponsive.local_addr().unwrap()];
+    let addresses = [
+        "[::1]:1".parse().unwrap(),
+        unresponsive.local_addr().unwrap(),
+    ];
     let client = ca.credentials(CLUSTER_ID, Role::Read, "c");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let dialler = Endpoint::client(LOOPBACK).unwrap();
@@ -268,14 +271,20 @@ async fn node_with_unexpected_name_is_rejected() {
     let peer = ca.credentials(CLUSTER_ID, Role::Node, "n2");
     for (expected, good) in [("n1", true), ("n3", false)] {
         let config = peer.client_config(Alpn::Peer, Some(expected)).unwrap();
-        assert_eq!(handshake_with_config(&node, config).await.dialled.is_ok(), good);
+        assert_eq!(
+            handshake_with_config(&node, config).await.dialled.is_ok(),
+            good
+        );
     }
 }
 
 #[test]
 fn certificate_must_contain_exactly_one_identity_uri() {
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
+    let node = ca
+        .credentials(CLUSTER_ID, Role::Node, "n1")
+        .identity()
+        .clone();
     for (uris, count) in [
         (vec![], 0),
         (vec!["https://example.org/".to_owned()], 0),
@@ -299,7 +308,10 @@ fn credentials_require_valid_pem_files_and_private_key_mode() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let ca = CertificateAuthority::new();
-    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
+    let node = ca
+        .credentials(CLUSTER_ID, Role::Node, "n1")
+        .identity()
+        .clone();
     let (certificate, key) = ca.issue(&[node.to_uri()], key_usages(Role::Node), |_| {});
     std::fs::write(path("ca.pem"), ca.pem()).unwrap();
     std::fs::write(path("node.pem"), certificate.pem()).unwrap();
@@ -324,7 +336,11 @@ fn credentials_require_valid_pem_files_and_private_key_mode() {
 fn group_readable_key_must_be_root_owned_and_read_only() {
     use quorate_client::tls::has_private_permissions;
 
-    assert!(has_private_permissions(0o600, 1000) && has_private_permissions(0o400, 1000) && has_private_permissions(0o440, 0));
+    assert!(
+        has_private_permissions(0o600, 1000)
+            && has_private_permissions(0o400, 1000)
+            && has_private_permissions(0o440, 0)
+    );
     for (mode, owner) in [
         (0o440, 1000),
         (0o444, 0),
@@ -332,6 +348,9 @@ fn group_readable_key_must_be_root_owned_and_read_only() {
         (0o640, 0),
         (0o604, 0),
     ] {
-        assert!(!has_private_permissions(mode, owner), "{mode:o} of user {owner}");
+        assert!(
+            !has_private_permissions(mode, owner),
+            "{mode:o} of user {owner}"
+        );
     }
 }

@@ -13,9 +13,9 @@
 //! heartbeats, and relies on gossip for the peers that it does not watch.
 
 mod broadcasts;
+mod dissemination;
 mod neighbours;
 mod probing;
-mod dissemination;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,10 +29,10 @@ use rand_pcg::Pcg64Mcg;
 use self::broadcasts::Broadcasts;
 use crate::{
     config::Config,
-    round_trip::RttEstimator,
     local_health::LocalHealth,
     member::{MemberState, MemberUpdate},
-    message::{MessageKind, Message},
+    message::{Message, MessageKind},
+    round_trip::RttEstimator,
     time::Instant,
 };
 
@@ -85,7 +85,10 @@ impl Gossip {
         self.probe_indirectly(now);
         if self.next_probe <= now {
             self.next_probe = now + self.health.scale_timeout(self.config.probe_interval);
-            let retry_target = self.probe.take().and_then(|probe| self.on_probe_timeout(now, &probe));
+            let retry_target = self
+                .probe
+                .take()
+                .and_then(|probe| self.on_probe_timeout(now, &probe));
             if let Some(target) = retry_target.or_else(|| self.next_target()) {
                 self.start_probe(now, target);
             }
@@ -120,7 +123,10 @@ impl Gossip {
         match kind {
             MessageKind::Ping(sequence) => self.send(from, MessageKind::Ack(sequence)),
             MessageKind::Ack(sequence) => self.on_ack(sequence),
-            MessageKind::PingRequest { number: sequence, target } => self.on_ping_request(now, from, sequence, target),
+            MessageKind::PingRequest {
+                number: sequence,
+                target,
+            } => self.on_ping_request(now, from, sequence, target),
             MessageKind::Nack(sequence) => self.on_nack(sequence),
             MessageKind::Push { first, last } => self.on_sync_push(from, first, last, &updates),
             MessageKind::Pull => self.on_sync_reply(now),
@@ -141,7 +147,9 @@ impl Gossip {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let first = config.probe_interval.mul_f64(rng.random());
         let mut sync_rng = Pcg64Mcg::seed_from_u64(seed ^ 0x5341_4745);
-        let first_sync = config.probe_interval.mul_f64(1.0 + sync_rng.random::<f64>());
+        let first_sync = config
+            .probe_interval
+            .mul_f64(1.0 + sync_rng.random::<f64>());
         let mut gossip = Self {
             health: LocalHealth::new(config.health_score_max),
             next_sync: now + first_sync,
@@ -156,7 +164,9 @@ impl Gossip {
                 incarnation: 1,
                 state: MemberState::Up,
             },
-            members: peers.map(|node| (node, MemberEntry::new(now, node))).collect(),
+            members: peers
+                .map(|node| (node, MemberEntry::new(now, node)))
+                .collect(),
             suspects: BTreeSet::new(),
             down: BTreeSet::new(),
             remote_site_members: BTreeSet::new(),
@@ -231,7 +241,9 @@ impl Gossip {
     /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
-        self.members.get(&node).map(|row| (row.update, row.state_since))
+        self.members
+            .get(&node)
+            .map(|row| (row.update, row.state_since))
     }
 
     /// Returns how slow this process itself seems to be (its Lifeguard score): zero is healthy,
@@ -247,7 +259,10 @@ impl Gossip {
     pub fn round_trip(&self, node: NodeId) -> Duration {
         let row = self.members.get(&node);
         let measured = row.map_or(Duration::ZERO, |row| row.rtt.round_trip());
-        if measured.is_zero() && self.remote_site_members.contains(&node) && !self.is_neighbour(node) {
+        if measured.is_zero()
+            && self.remote_site_members.contains(&node)
+            && !self.is_neighbour(node)
+        {
             return self.round_trip_max();
         }
         measured
@@ -296,7 +311,9 @@ impl Gossip {
     }
 
     fn suspect_entries(&self) -> impl Iterator<Item = &MemberEntry> {
-        self.suspects.iter().filter_map(|node| self.members.get(node))
+        self.suspects
+            .iter()
+            .filter_map(|node| self.members.get(node))
     }
 
     /// The next effect to carry out, if any.

@@ -28,15 +28,15 @@
 //! ```
 
 mod config;
-mod round_trip;
 mod gossip;
 mod local_health;
 mod member;
 mod message;
+mod round_trip;
 pub mod time;
 
 pub use config::Config;
 pub use gossip::{Event, Gossip, Output};
 pub use member::{MemberState, MemberUpdate};
-pub use message::{MessageKind, Message, SYNC_UPDATES_MAX, UPDATES_MAX};
+pub use message::{Message, MessageKind, SYNC_UPDATES_MAX, UPDATES_MAX};
 pub use time::Instant;

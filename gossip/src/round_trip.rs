@@ -30,7 +30,10 @@ impl RttEstimator {
     }
 
     pub(crate) fn on_ack(&mut self, now: Instant, sequence: u64) {
-        if let Some((_, sent)) = self.pending_ping.take_if(|(pending, _)| *pending == sequence) {
+        if let Some((_, sent)) = self
+            .pending_ping
+            .take_if(|(pending, _)| *pending == sequence)
+        {
             self.samples.rotate_right(1);
             self.samples[0] = Some(now.since(sent));
         }

@@ -5,7 +5,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::prelude::*;
-use quorate_gossip::{Config, Gossip, Instant, MessageKind, Message, Output, SYNC_UPDATES_MAX, MemberState, MemberUpdate};
+use quorate_gossip::{
+    Config, Gossip, Instant, MemberState, MemberUpdate, Message, MessageKind, Output,
+    SYNC_UPDATES_MAX,
+};
 use quorate_ring::{NodeId, NodeUuid};
 
 const MEMBERS: u64 = 150;
@@ -35,7 +38,11 @@ fn detector(node: u64, members: u64) -> Gossip {
 }
 
 fn any_state() -> impl Strategy<Value = MemberState> {
-    prop_oneof![Just(MemberState::Up), Just(MemberState::Suspect), Just(MemberState::Down)]
+    prop_oneof![
+        Just(MemberState::Up),
+        Just(MemberState::Suspect),
+        Just(MemberState::Down)
+    ]
 }
 
 fn any_kind() -> impl Strategy<Value = MessageKind> {

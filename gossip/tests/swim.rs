@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::prelude::*;
-use quorate_gossip::{Config, Gossip, Instant, Message, Output, MemberState, MemberUpdate};
+use quorate_gossip::{Config, Gossip, Instant, MemberState, MemberUpdate, Message, Output};
 use quorate_ring::{NodeId, NodeUuid};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
@@ -104,7 +104,8 @@ impl Cluster {
 
     fn all_report_state(&self, about: usize, state: MemberState) -> bool {
         let live = (0..self.nodes.len()).filter(|by| *by != about && self.nodes[*by].is_some());
-        live.into_iter().all(|by| self.state_seen_by(by, about) == state)
+        live.into_iter()
+            .all(|by| self.state_seen_by(by, about) == state)
     }
 }
 
@@ -159,7 +160,10 @@ fn all_members_detect_crash_and_restart() {
         cluster.nodes[3] = None;
         let bound = cluster.nodes[0].as_ref().unwrap().max_detection_time();
         cluster.run(bound * 2);
-        assert!(cluster.all_report_state(3, MemberState::Down), "seed {seed}");
+        assert!(
+            cluster.all_report_state(3, MemberState::Down),
+            "seed {seed}"
+        );
         cluster.nodes[3] = Some(detector(3, 8, 2, cluster.now));
         cluster.run(bound * 2);
         cluster.loss_rate = 0.0;

@@ -71,7 +71,9 @@ pub fn main() -> u8 {
             logging::flush();
             result.unwrap_or_else(|failure| print_failure(&failure, format))
         }
-        Err(error) if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json => {
+        Err(error)
+            if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json =>
+        {
             print_failure(&output::bad_arguments(&error), OutputFormat::Json)
         }
         Err(error) => {
@@ -170,6 +172,9 @@ mod tests {
         assert_eq!(format_of("ring plan -o json"), OutputFormat::Json);
         assert_eq!(format_of("ring plan -ojson"), OutputFormat::Json);
         assert_eq!(format_of("put b k -- --output=json"), OutputFormat::Table);
-        assert_eq!(format_of("--output json --output table"), OutputFormat::Table);
+        assert_eq!(
+            format_of("--output json --output table"),
+            OutputFormat::Table
+        );
     }
 }

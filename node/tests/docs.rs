@@ -115,12 +115,7 @@ fn documented_frames_match_encoder_and_golden_bytes() {
         let frame = reader.next_frame().unwrap();
         let frame = frame.unwrap_or_else(|| panic!("not a whole frame: {}", hex(bytes)));
         assert!(reader.is_at_boundary(), "kind {}", frame.kind);
-        assert_eq!(
-            hex(&reencode(&frame)),
-            hex(bytes),
-            "kind {}",
-            frame.kind
-        );
+        assert_eq!(hex(&reencode(&frame)), hex(bytes), "kind {}", frame.kind);
         assert!(
             golden.contains(&hex(bytes)),
             "kind {} is not golden",
@@ -179,7 +174,9 @@ fn documented_ring_encoding_matches_code() {
     let documented = code_blocks(PROTOCOL_DOCS, "```text\n")
         .into_iter()
         .filter_map(parse_hex_dump);
-    let documented: Vec<_> = documented.filter(|bytes| bytes.starts_with(b"QRNG")).collect();
+    let documented: Vec<_> = documented
+        .filter(|bytes| bytes.starts_with(b"QRNG"))
+        .collect();
     assert_eq!(documented.len(), 1);
     assert_eq!(hex(&documented[0]), hex(&ring.to_bytes()));
 

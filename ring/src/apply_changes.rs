@@ -101,7 +101,11 @@ impl AppliedChanges {
             {
                 let rule = applied.rule_for(target)?;
                 let group = (from, format!("{} {}", rule.name, rule.counts));
-                groups.entry(group).or_insert((rule, Vec::new())).1.push(name);
+                groups
+                    .entry(group)
+                    .or_insert((rule, Vec::new()))
+                    .1
+                    .push(name);
             }
         }
         for ((from, _), (rule, names)) in groups {
@@ -141,7 +145,9 @@ impl AppliedChanges {
         let is_free =
             |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
         let full = || {
-            PlanError::InvalidSetting("the ring already has the maximum number of placements".to_owned())
+            PlanError::InvalidSetting(
+                "the ring already has the maximum number of placements".to_owned(),
+            )
         };
         Placement::rule_ids().find(is_free).ok_or_else(full)
     }
@@ -218,10 +224,12 @@ impl AppliedChanges {
         self.old.rules.insert(id, before);
         self.ring.rules.insert(id, rule);
         // The name of the former placement stays known.
-        if let Some(former_rule) = present
-            .filter(|former_rule| !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none())
-        {
-            self.ring.rules.insert(self.free_placement_id()?, former_rule);
+        if let Some(former_rule) = present.filter(|former_rule| {
+            !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none()
+        }) {
+            self.ring
+                .rules
+                .insert(self.free_placement_id()?, former_rule);
         }
         self.buckets
             .0
@@ -271,11 +279,15 @@ fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Memb
 }
 
 /// Returns the ring with the staged members and partitions, and the members that are declared dead.
-fn apply_member_changes(config: &ClusterConfig, staged: &StagedChanges) -> Result<(Ring, Vec<NodeId>), PlanError> {
+fn apply_member_changes(
+    config: &ClusterConfig,
+    staged: &StagedChanges,
+) -> Result<(Ring, Vec<NodeId>), PlanError> {
     let old = &config.ring;
     // An operator may declare a node dead even after it has left the ring: the other members are
     // still waiting for it to hand over its records.
-    let has_left = |id: NodeId| old.member(id).is_none() && config.members_of_both_rings().contains(&id);
+    let has_left =
+        |id: NodeId| old.member(id).is_none() && config.members_of_both_rings().contains(&id);
     let mut members = old.members().to_vec();
     let mut replacements = BTreeMap::new();
     let mut dead = Vec::new();

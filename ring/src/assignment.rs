@@ -70,7 +70,11 @@ impl<'a> ReplicaCounts<'a> {
             one.cmp(&two)
         };
         compare_prefix(&self.by_prefix[position])
-            .then_with(|| self.by_prefix.last().map_or(std::cmp::Ordering::Equal, compare_prefix))
+            .then_with(|| {
+                self.by_prefix
+                    .last()
+                    .map_or(std::cmp::Ordering::Equal, compare_prefix)
+            })
             .then(a.cmp(&b))
     }
 
@@ -90,7 +94,11 @@ impl<'a> ReplicaCounts<'a> {
 }
 
 /// Computes all preference lists from scratch. Their `length` is at most the number of nodes.
-pub(crate) fn initial_assignment(nodes: &[WeightedNode], partitions: usize, length: usize) -> PreferenceLists {
+pub(crate) fn initial_assignment(
+    nodes: &[WeightedNode],
+    partitions: usize,
+    length: usize,
+) -> PreferenceLists {
     let mut counts = ReplicaCounts::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
@@ -107,7 +115,11 @@ pub(crate) fn initial_assignment(nodes: &[WeightedNode], partitions: usize, leng
 
 /// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
 /// where a node has left, or where a list was shorter.
-pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length: usize) -> PreferenceLists {
+pub(crate) fn reassign(
+    nodes: &[WeightedNode],
+    old: Vec<Vec<Option<usize>>>,
+    length: usize,
+) -> PreferenceLists {
     let mut counts = ReplicaCounts::new(nodes, length);
     let mut lists = old;
     // Count the load of the replicas that stay on their nodes.
@@ -146,7 +158,11 @@ pub(crate) fn reassign(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, len
 /// Gives each prefix of a preference list as many zones as possible, since zones may have changed
 /// or been added. A position whose zone is a duplicate gets a node from further back in the list,
 /// or else the least loaded node of a new zone.
-fn spread_across_zones(nodes: &[WeightedNode], counts: &mut ReplicaCounts<'_>, list: &mut Vec<Option<usize>>) {
+fn spread_across_zones(
+    nodes: &[WeightedNode],
+    counts: &mut ReplicaCounts<'_>,
+    list: &mut Vec<Option<usize>>,
+) {
     for position in 1..list.len() {
         let used: BTreeSet<usize> = list[..position]
             .iter()
@@ -157,7 +173,11 @@ fn spread_across_zones(nodes: &[WeightedNode], counts: &mut ReplicaCounts<'_>, l
         if list[position].as_ref().is_some_and(in_new_zone) {
             continue;
         }
-        let behind = list[position + 1..].iter().flatten().copied().find(in_new_zone);
+        let behind = list[position + 1..]
+            .iter()
+            .flatten()
+            .copied()
+            .find(in_new_zone);
         let free = (0..nodes.len()).filter(in_new_zone);
         let best = behind.or_else(|| free.min_by(|a, b| counts.compare_load(position, *a, *b)));
         if let Some(node) = best {
@@ -185,9 +205,12 @@ fn balance_position(
         };
         let improves_balance = |donor: usize| {
             let replicas = &counts.by_prefix[position];
-            (replicas[recipient] + 1) * nodes[donor].weight < replicas[donor] * nodes[recipient].weight
+            (replicas[recipient] + 1) * nodes[donor].weight
+                < replicas[donor] * nodes[recipient].weight
         };
-        let mut donors: Vec<usize> = (0..nodes.len()).filter(|node| improves_balance(*node)).collect();
+        let mut donors: Vec<usize> = (0..nodes.len())
+            .filter(|node| improves_balance(*node))
+            .collect();
         donors.sort_by(|a, b| counts.compare_load(position, *b, *a));
         let next_move = donors.into_iter().find_map(|donor| {
             let at = lists

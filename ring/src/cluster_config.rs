@@ -10,12 +10,12 @@
 use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
+    cluster_version::{ClusterVersion, NotFinalized},
     codec::{RingDecodeError, put_text, take, take_text},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
     ring::{MEMBERS_MAX, Ring},
     token::Token,
-    cluster_version::{ClusterVersion, NotFinalized},
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
@@ -203,7 +203,9 @@ impl ClusterConfig {
     #[must_use]
     pub fn switch_reads(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Switched, self.note.clone());
-        let voters = voters(&next.ring, &next.dead, |node| self.next_directory(node, &uuid));
+        let voters = voters(&next.ring, &next.dead, |node| {
+            self.next_directory(node, &uuid)
+        });
         self.record_departures(Self { voters, ..next })
     }
 
@@ -219,7 +221,10 @@ impl ClusterConfig {
     /// force. `None` in any other phase.
     #[must_use]
     pub fn abort_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
-        let old = self.old_ring.clone().filter(|_| self.phase == Phase::Moving)?;
+        let old = self
+            .old_ring
+            .clone()
+            .filter(|_| self.phase == Phase::Moving)?;
         let next = self.next(Phase::Stable, format!("{}; aborted", self.note));
         Some(self.record_departures(Self {
             voters: voters(&old, &[], |node| self.next_directory(node, &uuid)),
@@ -236,7 +241,9 @@ impl ClusterConfig {
     pub fn end_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
             Phase::Switched => self.complete_change(uuid),
-            Phase::Stable | Phase::Moving => self.abort_change(uuid).unwrap_or_else(|| self.clone()),
+            Phase::Stable | Phase::Moving => {
+                self.abort_change(uuid).unwrap_or_else(|| self.clone())
+            }
         }
     }
 
@@ -260,7 +267,10 @@ impl ClusterConfig {
     pub fn with_directories(&self, directories: &[Voter], note: String) -> Self {
         let mut next = self.next(self.phase, note);
         for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
-            if let Some(registered) = directories.iter().find(|registered| registered.node == voter.node) {
+            if let Some(registered) = directories
+                .iter()
+                .find(|registered| registered.node == voter.node)
+            {
                 voter.uuid = registered.uuid;
             }
         }
@@ -343,15 +353,23 @@ impl ClusterConfig {
             .filter_map(|voter| self.member(voter.node))
             .collect();
         for member in retired {
-            next.history.entry(member.site.clone()).or_default().retired_directories += 1;
+            next.history
+                .entry(member.site.clone())
+                .or_default()
+                .retired_directories += 1;
         }
-        if let (Phase::Moving, Phase::Switched, Some(old)) = (self.phase, next.phase, &self.old_ring) {
+        if let (Phase::Moving, Phase::Switched, Some(old)) =
+            (self.phase, next.phase, &self.old_ring)
+        {
             for (id, after) in self.ring.rules() {
                 for (site, _) in old
                     .site_counts(*id)
                     .filter(|(site, _)| after.counts.in_site(site) == 0)
                 {
-                    next.history.entry(site.to_owned()).or_default().vacated_epoch = next.epoch;
+                    next.history
+                        .entry(site.to_owned())
+                        .or_default()
+                        .vacated_epoch = next.epoch;
                 }
             }
         }
@@ -502,7 +520,11 @@ impl ClusterConfig {
         out.extend(self.previous_hash.to_le_bytes());
         out.push(self.phase as u8);
         out.extend(self.base_epoch.get().to_le_bytes());
-        let old = self.old_ring.as_ref().map(Ring::to_bytes).unwrap_or_default();
+        let old = self
+            .old_ring
+            .as_ref()
+            .map(Ring::to_bytes)
+            .unwrap_or_default();
         let ring = self.ring.to_bytes();
         for bytes in [
             &ring,
@@ -551,7 +573,8 @@ impl ClusterConfig {
         let old_ring = (!old_ring.is_empty())
             .then(|| Ring::from_bytes(old_ring))
             .transpose()?;
-        let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Corrupt)?;
+        let text =
+            std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Corrupt)?;
         let buckets = take_block(&mut rest)?;
         let access = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
@@ -563,14 +586,27 @@ impl ClusterConfig {
             let site = take_text(&mut rest)?;
             let retired = u64::from_le_bytes(take(&mut rest)?);
             let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-            history.insert(site.to_owned(), SiteHistory { retired_directories: retired, vacated_epoch });
+            history.insert(
+                site.to_owned(),
+                SiteHistory {
+                    retired_directories: retired,
+                    vacated_epoch,
+                },
+            );
         }
         let lacks_old_ring = phase != Phase::Stable && old_ring.is_none();
-        let has_other_seed = old_ring.as_ref().is_some_and(|old_ring| old_ring.seed() != ring.seed());
+        let has_other_seed = old_ring
+            .as_ref()
+            .is_some_and(|old_ring| old_ring.seed() != ring.seed());
         let is_too_long = text.len() > NOTE_BYTES_MAX
             || buckets.len() > BUCKETS_BYTES_MAX
             || access.len() > ACCESS_BYTES_MAX;
-        if !rest.is_empty() || lacks_old_ring || has_other_seed || is_too_long || epoch.get() > EPOCH_MAX {
+        if !rest.is_empty()
+            || lacks_old_ring
+            || has_other_seed
+            || is_too_long
+            || epoch.get() > EPOCH_MAX
+        {
             return Err(RingDecodeError::Corrupt);
         }
         Ok(Self {
@@ -599,7 +635,9 @@ fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
         FORMAT_V1 => Ok(ClusterVersion::V1),
         FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
             version if version <= ClusterVersion::V1 => Err(RingDecodeError::Corrupt),
-            version if version > ClusterVersion::NEWEST => Err(RingDecodeError::NewerVersion(version)),
+            version if version > ClusterVersion::NEWEST => {
+                Err(RingDecodeError::NewerVersion(version))
+            }
             version => Ok(version),
         },
         other => Err(RingDecodeError::UnsupportedFormat(other)),
@@ -664,7 +702,9 @@ fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
 
 fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
     let length = u32::from_le_bytes(take(rest)?) as usize;
-    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Corrupt)?;
+    let (head, tail) = rest
+        .split_at_checked(length)
+        .ok_or(RingDecodeError::Corrupt)?;
     *rest = tail;
     Ok(head)
 }

@@ -6,13 +6,13 @@
 use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
+    cluster_version::ClusterVersion,
     ids::RingEpoch,
     member::{Member, MemberError},
     partition::Partitions,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
     site_table::{self, SiteTable, members_by_site},
-    cluster_version::ClusterVersion,
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";

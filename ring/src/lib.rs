@@ -44,30 +44,32 @@
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
 //! from the same inputs.
 
+mod apply_changes;
 mod assignment;
-mod codec;
 mod cluster_config;
+mod cluster_version;
+mod codec;
 pub mod ids;
 mod member;
-mod apply_changes;
 mod partition;
 mod placement;
 mod plan;
 mod ring;
-mod staged_changes;
 mod site_table;
+mod staged_changes;
 mod token;
-mod cluster_version;
 
+pub use apply_changes::{BucketPlacements, PlanError};
+pub use cluster_config::{
+    BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter,
+};
+pub use cluster_version::{ClusterVersion, NotFinalized};
 pub use codec::RingDecodeError;
-pub use cluster_config::{BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter};
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
-pub use apply_changes::{BucketPlacements, PlanError};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
-pub use plan::{ReplicaMove, ChangePlan};
+pub use plan::{ChangePlan, ReplicaMove};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;
-pub use cluster_version::{ClusterVersion, NotFinalized};

@@ -11,9 +11,9 @@ use std::{
 };
 
 use crate::{
+    apply_changes::{AppliedChanges, BucketPlacements, PlanError},
     cluster_config::ClusterConfig,
     ids::{NodeId, NodeUuid},
-    apply_changes::{BucketPlacements, AppliedChanges, PlanError},
     partition::Partition,
     placement::Placement,
     ring::Ring,
@@ -141,7 +141,10 @@ impl ChangePlan {
                 sites.iter().map(|site| site.min_moves(&used)).sum(),
                 replica_count,
             ),
-            replicas_per_node: sites.iter().flat_map(SiteChange::replicas_per_node).collect(),
+            replicas_per_node: sites
+                .iter()
+                .flat_map(SiteChange::replicas_per_node)
+                .collect(),
             under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
@@ -173,7 +176,9 @@ struct SiteReplicas<'a> {
 
 impl<'a> SiteReplicas<'a> {
     fn new(ring: &'a Ring, site: &'a str, used: &BTreeSet<Placement>) -> Self {
-        let counts = used.iter().flat_map(|placement| ring.site_counts(*placement));
+        let counts = used
+            .iter()
+            .flat_map(|placement| ring.site_counts(*placement));
         let here = counts
             .filter(|(named, _)| *named == site)
             .map(|(_, count)| count);
@@ -222,8 +227,9 @@ impl<'a> SiteReplicas<'a> {
         }
         let mean = ratio(self.replica_count(), self.zones().values().sum());
         let members = self.ring.members_in(self.site);
-        let full = members
-            .filter_map(|member| Some(ratio(*replica_counts.get(&member.id)?, member.weight.into()) / mean));
+        let full = members.filter_map(|member| {
+            Some(ratio(*replica_counts.get(&member.id)?, member.weight.into()) / mean)
+        });
         full.fold(0.0, f64::max)
     }
 
@@ -238,8 +244,10 @@ impl<'a> SiteReplicas<'a> {
         let mut left = self.replica_count();
         loop {
             let weights: u64 = uncapped.values().sum();
-            let full = |(_, weight): &(&&str, &u64)| capped && partition_count * weights < left * **weight;
-            let Some((zone, weight)) = uncapped.iter().find(full).map(|(zone, w)| (*zone, *w)) else {
+            let full =
+                |(_, weight): &(&&str, &u64)| capped && partition_count * weights < left * **weight;
+            let Some((zone, weight)) = uncapped.iter().find(full).map(|(zone, w)| (*zone, *w))
+            else {
                 let rest = uncapped.into_iter();
                 shares.extend(rest.map(|(zone, weight)| (zone, (left * weight / weights, weight))));
                 return shares;
@@ -364,7 +372,10 @@ impl SiteChange<'_> {
         let deficits = ring.members_in(self.after.site).map(|member| {
             let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
             let fair = (share * u64::from(member.weight) / weights).min(partition_count);
-            let (before, after) = replicas_per_node.get(&member.id).copied().unwrap_or_default();
+            let (before, after) = replicas_per_node
+                .get(&member.id)
+                .copied()
+                .unwrap_or_default();
             // A node's weight may call for more replicas than it can get, since it holds each partition
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)

@@ -102,14 +102,15 @@ impl Ring {
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = SiteOwners<'_>> {
-        self.site_counts(placement).filter_map(move |(site, replicas)| {
-            let nodes = self.table(site)?.preference_list(partition, replicas);
-            Some(SiteOwners {
-                site,
-                replicas,
-                nodes,
+        self.site_counts(placement)
+            .filter_map(move |(site, replicas)| {
+                let nodes = self.table(site)?.preference_list(partition, replicas);
+                Some(SiteOwners {
+                    site,
+                    replicas,
+                    nodes,
+                })
             })
-        })
     }
 
     /// The first ring of a cluster. Preference lists have `replicas_max` nodes, or all if there are
@@ -125,8 +126,12 @@ impl Ring {
         replicas_max: u8,
     ) -> Result<Self, RingError> {
         let members = sorted_members(members)?;
-        let initial_table = |members: Vec<_>| SiteTable::initial(&members, partitions, replicas_max);
-        let tables: Vec<_> = members_by_site(&members).into_values().map(initial_table).collect();
+        let initial_table =
+            |members: Vec<_>| SiteTable::initial(&members, partitions, replicas_max);
+        let tables: Vec<_> = members_by_site(&members)
+            .into_values()
+            .map(initial_table)
+            .collect();
         let count = |table: &SiteTable| {
             u8::try_from(table.length)
                 .unwrap_or(u8::MAX)
@@ -308,7 +313,9 @@ impl Ring {
 
     /// Returns each site of a placement with its number of replicas. Nothing if the ring lacks the placement.
     pub fn site_counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
-        let plain = placement.plain().map(|count| (self.home_site.as_str(), count));
+        let plain = placement
+            .plain()
+            .map(|count| (self.home_site.as_str(), count));
         let rule = plain
             .is_none()
             .then(|| self.rules.get(&placement))
@@ -358,7 +365,9 @@ impl Ring {
     /// True if both rings have the same sites, and give each placement the same counts.
     #[must_use]
     pub fn has_same_placements(&self, other: &Self) -> bool {
-        self.rules == other.rules && self.home_site == other.home_site && self.sites().eq(other.sites())
+        self.rules == other.rules
+            && self.home_site == other.home_site
+            && self.sites().eq(other.sites())
     }
 
     /// True if a token has the same preference lists and placements in both rings.
@@ -367,7 +376,9 @@ impl Ring {
         let theirs = other.partitions.of(token);
         let mut tables = self.tables.iter().zip(&other.tables);
         self.tables.len() == other.tables.len()
-            && tables.all(|(a, b)| a.preference_list(ours, u8::MAX) == b.preference_list(theirs, u8::MAX))
+            && tables.all(|(a, b)| {
+                a.preference_list(ours, u8::MAX) == b.preference_list(theirs, u8::MAX)
+            })
             && self.rules == other.rules
     }
 

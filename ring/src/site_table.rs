@@ -23,7 +23,11 @@ impl SiteTable {
     /// Computes the lists for the members of a new site.
     pub(crate) fn initial(members: &[&Member], partitions: Partitions, replicas_max: u8) -> Self {
         let length = list_length(members.len(), replicas_max);
-        let lists = assignment::initial_assignment(&weighted_nodes(members), partitions.count() as usize, length);
+        let lists = assignment::initial_assignment(
+            &weighted_nodes(members),
+            partitions.count() as usize,
+            length,
+        );
         Self::from_lists(members, &lists, length)
     }
 

@@ -10,7 +10,10 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    codec::{RingDecodeError, put_counts, put_member, put_text, take, take_counts, take_member, take_text},
+    codec::{
+        RingDecodeError, put_counts, put_member, put_text, take, take_counts, take_member,
+        take_text,
+    },
     ids::{NodeId, RingEpoch},
     member::{MAIN_SITE, Member},
     placement::SiteCounts,

@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement, ChangePlan, PlanError,
-    Ring, RingEpoch, StagedChanges, Token, Voter,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement,
+    PlanError, Ring, RingEpoch, StagedChanges, Token, Voter,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -82,7 +82,10 @@ fn replacement_node_takes_over_only_replaced_nodes_replicas() {
             .iter()
             .all(|step| step.from == gone && step.to == member(9).id)
     );
-    assert_eq!(plan.replicas_per_node[&gone].0, plan.replicas_per_node[&member(9).id].1);
+    assert_eq!(
+        plan.replicas_per_node[&gone].0,
+        plan.replicas_per_node[&member(9).id].1
+    );
 }
 
 #[test]
@@ -117,7 +120,11 @@ fn plan_rejects_invalid_or_empty_staged_changes() {
         plan(Change::Join(member(1))),
         Err(PlanError::AlreadyMember("n1".to_owned()))
     );
-    let nothing = ChangePlan::new(&config, &StagedChanges::new(config.epoch), Placement::new(3));
+    let nothing = ChangePlan::new(
+        &config,
+        &StagedChanges::new(config.epoch),
+        Placement::new(3),
+    );
     assert_eq!(nothing, Err(PlanError::NothingStaged));
     let stale = StagedChanges::new(RingEpoch::new(9));
     assert_eq!(
@@ -178,7 +185,10 @@ fn bucket_catalogue_survives_ring_changes() {
         (stable.hash(), Phase::Stable)
     );
     assert_eq!(defined.ring, stable.ring);
-    assert!(defined.accepts_epoch(stable.epoch, Token::new(7)), "no data moves");
+    assert!(
+        defined.accepts_epoch(stable.epoch, Token::new(7)),
+        "no data moves"
+    );
     let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
     let moving = defined.begin_change(next, Vec::new(), "join n4".to_owned(), uuid);
     let aborted = moving.abort_change(uuid).unwrap();
@@ -205,7 +215,12 @@ fn member_votes_only_with_its_registered_data_directory() {
     assert!(stable.may_vote(node, other));
     let moving = stable.begin_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
     assert!(moving.may_vote(node, other), "nobody was named yet");
-    let moving = with_directories(&stable).begin_change(stable.ring.clone(), Vec::new(), String::new(), |_| other);
+    let moving = with_directories(&stable).begin_change(
+        stable.ring.clone(),
+        Vec::new(),
+        String::new(),
+        |_| other,
+    );
     assert!(moving.may_vote(node, uuid(node)));
     assert!(
         !moving.may_vote(node, other),
@@ -253,7 +268,9 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
     // Once a member is marked for a rebuild, requests from earlier epochs must be refused: their
     // quorums may include writes that this member has lost.
     let token = Token::new(7);
-    assert!(!suspending.accepts_epoch(stable.epoch, token) && suspending.fences_older_epochs(token));
+    assert!(
+        !suspending.accepts_epoch(stable.epoch, token) && suspending.fences_older_epochs(token)
+    );
     let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
     let moving = suspending.begin_change(next, Vec::new(), String::new(), |_| other);
     let settled = moving.switch_reads(|_| other).complete_change(|_| other);

@@ -14,7 +14,8 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, ChangePlan, Ring, StagedChanges,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, Ring,
+    StagedChanges,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -100,7 +101,9 @@ fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthSt
         let plan = ChangePlan::new(&config, &staged, PLACEMENT).unwrap();
         assert_zone_spread(&plan.ring, shape.zones);
         growth.final_imbalance = plan.imbalance.1;
-        growth.worst_imbalance = growth.worst_imbalance.max(plan.imbalance.1 / min_imbalance(&plan.ring));
+        growth.worst_imbalance = growth
+            .worst_imbalance
+            .max(plan.imbalance.1 / min_imbalance(&plan.ring));
         growth.moved_share += plan.moved_share;
         growth.min_moved_share += plan.min_moved_share;
         let ratio = plan.moved_share / plan.min_moved_share;

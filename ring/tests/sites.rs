@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    BucketPlacements, Change, ClusterConfig, Member, NodeId, NodeUuid, Partition, Partitions,
-    Placement, ChangePlan, Ring, StagedChanges, Target, Token,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Partition,
+    Partitions, Placement, Ring, StagedChanges, Target, Token,
 };
 
 fn member(site: &str, at: usize) -> Member {
@@ -36,7 +36,10 @@ fn plan(
     for change in changes {
         staged.stage(NodeId::new(1), change.clone());
     }
-    assert_eq!(StagedChanges::from_bytes(&staged.to_bytes()).unwrap(), staged);
+    assert_eq!(
+        StagedChanges::from_bytes(&staged.to_bytes()).unwrap(),
+        staged
+    );
     let buckets = buckets.iter().map(|(name, id)| ((*name).to_owned(), *id));
     ChangePlan::new(config, &staged, BucketPlacements(buckets.collect()))
         .map_err(|error| error.to_string())
@@ -175,7 +178,10 @@ fn site_can_be_added_and_removed_with_placement_change() {
     let switched = removed.switch_reads(|_| NodeUuid::ANY);
     assert_eq!(switched.history["us"].vacated_epoch, switched.epoch);
     assert_eq!(
-        (switched.retired_directories(Some("us")), switched.retired_directories(Some("eu"))),
+        (
+            switched.retired_directories(Some("us")),
+            switched.retired_directories(Some("eu"))
+        ),
         (3, 0)
     );
     assert_eq!(

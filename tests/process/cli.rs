@@ -2,17 +2,17 @@
 
 mod backup;
 mod backup_security;
-mod network_partitions;
-mod queries;
 mod documents;
 mod engines;
 mod health;
+mod help;
 mod import;
 mod init;
 mod joining;
-mod maintenance;
-mod help;
 mod lifecycle;
+mod maintenance;
+mod network_partitions;
+mod queries;
 mod readme;
 mod redis;
 mod rejections;
@@ -494,10 +494,13 @@ fn import_export_and_shell_process_each_line() {
     );
     let twice = br#"{"key":"x","siblings":[{"value":"live"}]}
 {"key":"x","siblings":[{"value":"old","expires_at_ms":5}]}"#;
-    let counts = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "jsonl"], twice)).json;
+    let counts =
+        parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "jsonl"], twice))
+            .json;
     assert_eq!([&counts["expired"], &counts["replaced"]], [1, 0]);
     let wide = b"\xff\xfew\0\t\0v\0\n\0";
-    let rejected = parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], wide));
+    let rejected =
+        parse_output(&dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], wide));
     assert_eq!((rejected.exit, rejected.code()), (2, "invalid_argument"));
 
     let printed = dev.run_with_stdin(

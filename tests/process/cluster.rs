@@ -2,19 +2,19 @@
 //!
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
+mod client_library;
 mod handoff;
 mod host_names;
-mod client_library;
 mod redis_documents;
 mod redis_guarantees;
-mod redis_script_recursion;
 mod redis_pubsub;
+mod redis_script_recursion;
 
 use std::time::Instant;
 
 use quorate_harness::{
     DevCluster,
-    checked_writers::{sleep_during_fault, check_durability},
+    checked_writers::{check_durability, sleep_during_fault},
 };
 
 #[test]

@@ -32,7 +32,10 @@ fn send(client: &HttpClient, head: &str) -> BufReader<TcpStream> {
 
 /// Sends only the head of a request, and reads only the status of its answer.
 fn http_status(client: &HttpClient, method: &str, path: &str, length: usize) -> u16 {
-    let response = send(client, &client.request_head(method, path, &[], Some(length)));
+    let response = send(
+        client,
+        &client.request_head(method, path, &[], Some(length)),
+    );
     words(&response.lines().next().unwrap().unwrap())[1]
         .parse()
         .unwrap()
@@ -64,7 +67,10 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
 
     let sha = admin.call("SCRIPT LOAD return(1)");
     let by_sha = format!("EVALSHA_RO {} 0", sha.as_str().unwrap());
-    assert!(has_prefix(&connect(&dev, &token).call(&by_sha), "-NOSCRIPT"));
+    assert!(has_prefix(
+        &connect(&dev, &token).call(&by_sha),
+        "-NOSCRIPT"
+    ));
     assert_eq!(admin.call(&by_sha), 1);
 
     for (name, remedy) in [("n1", "--cert"), ("shpo", "shpo")] {
@@ -116,7 +122,9 @@ fn check_other_buckets_are_hidden(dev: &DevCluster, http: &HttpClient) {
         assert!(!text(http, path).contains("secret"), "{path}");
     }
     dev.ok(&words("index create shop i /a"));
-    let first = http.events().wait_for(|event| event["kind"] == "index_built");
+    let first = http
+        .events()
+        .wait_for(|event| event["kind"] == "index_built");
     assert_eq!(first["bucket"], "shop");
 }
 
@@ -146,7 +154,11 @@ fn check_other_redis_databases_are_denied(dev: &DevCluster, token: &str) {
     assert_eq!(RedisClient::open(dev, 1).call("PUBLISH secret:news m"), 0);
 }
 
-fn check_narrowed_grant_ends_requests(dev: &DevCluster, http: &HttpClient, admin: &mut RedisClient) {
+fn check_narrowed_grant_ends_requests(
+    dev: &DevCluster,
+    http: &HttpClient,
+    admin: &mut RedisClient,
+) {
     let mut waiter = send(
         http,
         &http.request_head("GET", "/kv/shop/absent?wait=5m", &[], None),
@@ -168,7 +180,9 @@ fn check_narrowed_grant_ends_requests(dev: &DevCluster, http: &HttpClient, admin
     queued.call("MULTI");
     assert_eq!(queued.call("SET k changed"), "+QUEUED");
     popper.send("BLPOP jobs 0");
-    wait_until("the pop waits", || admin.info_field("blocked_clients") == "1");
+    wait_until("the pop waits", || {
+        admin.info_field("blocked_clients") == "1"
+    });
 
     dev.ok(&words("access grant shop --read redis"));
     dev.ok(&words("put shop absent late"));

@@ -1,16 +1,16 @@
 //! The HTTP interface of real nodes: data, JSON, metrics and events.
 
 mod buckets;
+mod collections;
+mod content_type_and_ttl;
 mod deletes;
 mod feed;
-mod collections;
 mod routing;
 mod stale_etags_and_cursors;
 pub(crate) mod tls;
 #[cfg(feature = "otlp")]
 mod traces;
 mod unused_parameters;
-mod content_type_and_ttl;
 
 use quorate_harness::{
     DevCluster,
@@ -105,7 +105,12 @@ fn put_get_and_delete_round_trip_with_siblings_and_contexts() {
     assert_eq!(first.json()["siblings"][0].get("expires_at"), None);
     assert_eq!(web.put("/kv/round/lent?ttl=1h", b"1", &[]).status, 200);
     let expiring = web.get("/kv/round/lent", &[]);
-    assert!(expiring.header("x-quorate-expires-at").unwrap().ends_with('Z'));
+    assert!(
+        expiring
+            .header("x-quorate-expires-at")
+            .unwrap()
+            .ends_with('Z')
+    );
     let keys = web.get("/kv/round?prefix=a", &[]);
     assert_eq!(keys.json()["items"], json!([{ "key_base64": "YS9iIP8=" }]));
 }
@@ -196,7 +201,10 @@ fn bearer_token_role_limits_allowed_requests() {
         read.put("/kv/tokens/k", b"w", &[]),
         read.delete("/kv/tokens/k", &[]),
     ] {
-        assert_eq!((rejected.status, rejected.code()), (403, "denied".to_owned()));
+        assert_eq!(
+            (rejected.status, rejected.code()),
+            (403, "denied".to_owned())
+        );
     }
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
     let web = HttpClient::new(&dev, 2);
@@ -494,7 +502,10 @@ fn sighup_reloads_revoked_tokens_and_ignores_invalid_config() {
     hang_up();
     wait_until("the node has reloaded", || log().contains("were reloaded"));
     let rejected = other.put("/kv/default/k", b"v", &[]);
-    assert_eq!((rejected.status, rejected.code()), (401, "denied".to_owned()));
+    assert_eq!(
+        (rejected.status, rejected.code()),
+        (401, "denied".to_owned())
+    );
     assert_eq!(web.get("/kv/default/k", &[]).status, 200);
     assert_eq!(dev.ok(&["get", "default", "k"]).json["found"], true);
 }

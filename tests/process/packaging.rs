@@ -94,7 +94,8 @@ fn packaging_files_agree_on_data_dir_user_and_ports() {
     assert!(POSTINST.contains(&format!("--home {state} {user}")));
     assert!(CONTAINERFILE.contains(&format!("VOLUME {state}\n")));
 
-    let config = NodeConfig::parse(EXAMPLE_CONFIG, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
+    let config =
+        NodeConfig::parse(EXAMPLE_CONFIG, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
     config.validate().unwrap();
     assert_eq!(config.data_dir, Path::new(&state));
     assert!(
@@ -173,9 +174,14 @@ fn release_notes_list_current_release_and_format_versions() {
     } else {
         version
     };
-    assert!(RELEASE_NOTES.contains(&format!("\n## {version}\n")), "{version}");
+    assert!(
+        RELEASE_NOTES.contains(&format!("\n## {version}\n")),
+        "{version}"
+    );
     let workspace = quorate_harness::workspace();
-    let rows = RELEASE_NOTES.lines().filter(|line| line.ends_with(".rs` |"));
+    let rows = RELEASE_NOTES
+        .lines()
+        .filter(|line| line.ends_with(".rs` |"));
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, what, version, file, _] = cells[..] else {
@@ -224,7 +230,9 @@ fn debian_package_assets_exist() {
 
 fn check_completions() {
     for shell in ["bash", "zsh", "fish"] {
-        assert!(RELEASE_SCRIPT.contains(shell) && CARGO_MANIFEST.contains(&format!("quorate.{shell}")));
+        assert!(
+            RELEASE_SCRIPT.contains(shell) && CARGO_MANIFEST.contains(&format!("quorate.{shell}"))
+        );
         assert!(help(&["completions", shell]).contains("quorate"));
     }
 }

@@ -92,7 +92,8 @@ fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
     // A refusal may come before the close.
     let replies = read_to_end(subscriber) + &read_to_end(popper);
     assert!(
-        replies.lines()
+        replies
+            .lines()
             .all(|line| line == "+OK" || line.starts_with("-NOPERM")),
         "{replies}"
     );
@@ -169,7 +170,11 @@ fn rejected_requests_cannot_flood_or_forge_audit_log() {
         &("AUTH hunter2\r\n".repeat(1_000) + "QUIT"),
     ));
     let [noisy, _] = token(&dev, "--name noisy --scoped");
-    read_to_end(send_redis(&dev, &noisy, &("GET k\r\n".repeat(300) + "QUIT")));
+    read_to_end(send_redis(
+        &dev,
+        &noisy,
+        &("GET k\r\n".repeat(300) + "QUIT"),
+    ));
     assert_eq!(
         admin
             .with_token(&writer)

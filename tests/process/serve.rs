@@ -172,7 +172,13 @@ async fn restart_keeps_data_and_rejects_other_cluster_id() {
         unreachable!();
     };
     read.r = Some(1);
-    assert_eq!(expect_read(&mut client, Request::Get(read)).await.siblings.len(), 1);
+    assert_eq!(
+        expect_read(&mut client, Request::Get(read))
+            .await
+            .siblings
+            .len(),
+        1
+    );
     drop(client);
     node.stop().unwrap();
 
@@ -313,7 +319,11 @@ async fn large_batch_responds_in_order_despite_overlong_bucket_name() {
     }
     client.write(&out).await.unwrap();
     for id in 1..=last {
-        let expected = if id == 1 { kind::ERROR } else { kind::RING_REPLY };
+        let expected = if id == 1 {
+            kind::ERROR
+        } else {
+            kind::RING_REPLY
+        };
         let frame = client.read().await.unwrap();
         assert_eq!((frame.id, frame.kind), (id, expected));
     }

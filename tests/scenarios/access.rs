@@ -121,7 +121,9 @@ fn forced_commit_keeps_revocations() {
     // On slow links, the votes are on their way for longer than one step of `wait_for`.
     cluster.world.network.slow_down(Some(2), 50);
     cluster.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
-    wait_for(&mut cluster, |cluster| has_voted_to_revoke(cluster, 2, b"bob"));
+    wait_for(&mut cluster, |cluster| {
+        has_voted_to_revoke(cluster, 2, b"bob")
+    });
     cluster.world.crash(0, None);
     cluster.world.crash(1, None);
     cluster.world.network.slow_down(None, 1);
@@ -152,7 +154,11 @@ fn grant_limit_does_not_block_revocations() {
         },
     };
     let mut table = AccessTable::default();
-    assert!(table.with_change(&grant(0, GRANT_PATTERNS_MAX + 1)).is_err());
+    assert!(
+        table
+            .with_change(&grant(0, GRANT_PATTERNS_MAX + 1))
+            .is_err()
+    );
     for user in 1..=PATTERNS_MAX / GRANT_PATTERNS_MAX {
         table = table.with_change(&grant(user, GRANT_PATTERNS_MAX)).unwrap();
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_sim::{Options, clients::history::ReadContext, faults::nemesis::Fault, test_cluster::TestCluster};
+use quorate_sim::{
+    Options, clients::history::ReadContext, faults::nemesis::Fault, test_cluster::TestCluster,
+};
 use quorate_wire::Condition;
 
 const KEY: u32 = 0;

@@ -161,7 +161,9 @@ fn ring_change_allows_bucket_creation_but_not_quorum_change() {
     let mut cluster = with_long_timeouts(378, 1);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster.world.isolate(5);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(20_000);
     cluster.fill_bucket(2, "b", 5, 20);
     assert_eq!(cluster.config().phase, Phase::Moving);
@@ -235,16 +237,23 @@ fn stalled_ring_change_allows_bucket_drop_and_limit_change() {
         let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
         cluster.world.network.set_cut(5, 2, true);
         cluster.wait(3_000);
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         // At first, the new node may only be reconnecting.
         for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
             cluster.wait(ms);
-            let status = cluster.ring_request(0, RingRequest::Transfers).expect("a status");
+            let status = cluster
+                .ring_request(0, RingRequest::Transfers)
+                .expect("a status");
             let joiner = status.transfers.iter().find(|row| row.node == "n6");
             assert_eq!(joiner.expect("a row").unreachable_source.as_deref(), blamed);
         }
         change_buckets_while_moving(&mut cluster);
-        assert_eq!(replica_count(&show_bucket(&mut cluster, 5, "logs")), Some(n));
+        assert_eq!(
+            replica_count(&show_bucket(&mut cluster, 5, "logs")),
+            Some(n)
+        );
         cluster.finish();
     }
 }
@@ -289,7 +298,9 @@ fn leave_finishes_only_after_dropped_bucket_is_purged() {
     };
     cluster.fill_bucket(0, "gone", 3, 2_000);
     let digest = cluster.stage(0, &[(NodeChange::Leave, 4)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     while cluster.config().phase != Phase::Stable {
         cluster.wait(1);
     }

@@ -35,11 +35,19 @@ fn change_bucket(cluster: &mut TestCluster, change: BucketChange) -> Result<Buck
         .map_err(|error| error.unwrap().code)
 }
 
-fn apply_change(cluster: &mut TestCluster, change: BulkLoadChange) -> Result<BucketInfo, ErrorCode> {
+fn apply_change(
+    cluster: &mut TestCluster,
+    change: BulkLoadChange,
+) -> Result<BucketInfo, ErrorCode> {
     change_bucket(cluster, BucketChange::BulkLoad(change))
 }
 
-fn write(cluster: &TestCluster, bucket: &str, key: &'static str, value: &'static str) -> WriteRequest {
+fn write(
+    cluster: &TestCluster,
+    bucket: &str,
+    key: &'static str,
+    value: &'static str,
+) -> WriteRequest {
     WriteRequest {
         bucket: bucket.to_owned(),
         key: key.into(),
@@ -57,7 +65,11 @@ fn fill(cluster: &mut TestCluster, bucket: &str, value: &'static str) -> Result<
     Ok(())
 }
 
-fn fill_bulk_load(cluster: &mut TestCluster, bulk_load: &BulkLoad, value: &'static str) -> Result<(), ErrorCode> {
+fn fill_bulk_load(
+    cluster: &mut TestCluster,
+    bulk_load: &BulkLoad,
+    value: &'static str,
+) -> Result<(), ErrorCode> {
     for key in KEYS {
         let put = WriteRequest {
             guard: Some(WriteGuard::BulkLoadTicket(bulk_load.ticket)),
@@ -125,7 +137,11 @@ fn begin_bulk_load(cluster: &mut TestCluster, source: &str) -> BulkLoad {
         source: source.to_owned(),
         lease_ms: 20_000,
     };
-    apply_change(cluster, begin).unwrap().open_load().unwrap().clone()
+    apply_change(cluster, begin)
+        .unwrap()
+        .open_load()
+        .unwrap()
+        .clone()
 }
 
 fn swap_in(cluster: &mut TestCluster, value: &'static str) -> BucketInfo {
@@ -202,7 +218,10 @@ fn partitioned_write_to_old_generation_survives_two_swaps() {
     swap_in(&mut cluster, "second");
     assert_eq!(swap_in(&mut cluster, "third").kept().len(), 2);
     cluster.world.heal_and_check().unwrap();
-    assert_eq!(get(&mut cluster, 0, &old, "late").unwrap().siblings.len(), 1);
+    assert_eq!(
+        get(&mut cluster, 0, &old, "late").unwrap().siblings.len(),
+        1
+    );
     apply_change(&mut cluster, BulkLoadChange::Free(old.clone())).unwrap();
     assert_eq!(
         get(&mut cluster, 0, &old, "late"),
@@ -223,7 +242,11 @@ fn bulk_load_writes_must_reach_every_read_quorum() {
     assert!(fill_bulk_load(cluster, &bulk_load, "new").is_err());
 }
 
-fn put_guarded(cluster: &mut TestCluster, bucket: &str, guard: WriteGuard) -> Result<(), ErrorCode> {
+fn put_guarded(
+    cluster: &mut TestCluster,
+    bucket: &str,
+    guard: WriteGuard,
+) -> Result<(), ErrorCode> {
     let put = WriteRequest {
         guard: Some(guard),
         ..write(cluster, bucket, "a", "guarded")
@@ -238,7 +261,8 @@ fn write_with_stale_bulk_load_ticket_or_bucket_id_is_rejected() {
     let old = WriteGuard::BucketId(cluster.await_bucket(show).unwrap().id.unwrap());
     put_guarded(cluster, "b", old).unwrap();
     let [first, second] = ["one"; 2].map(|source| begin_bulk_load(cluster, source));
-    let [lost, owned] = [&first, &second].map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket));
+    let [lost, owned] =
+        [&first, &second].map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket));
     assert_eq!(
         put_guarded(cluster, &first.contents, lost),
         Err(ErrorCode::UnknownBucket)
@@ -282,7 +306,8 @@ fn overlapping_bulk_loads_get_distinct_tickets() {
 #[test]
 fn bulk_load_resumes_only_same_source_and_swaps_only_latest() {
     let cluster = &mut with_old_generation(6_104, 0, 3);
-    let [first, again, other] = ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
+    let [first, again, other] =
+        ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
     assert_eq!(first.contents, again.contents);
     assert_ne!(first.contents, other.contents);
     assert_eq!(
@@ -318,7 +343,14 @@ fn hidden_bucket_generations_move_with_ring_change() {
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let bulk_load = begin_bulk_load(&mut cluster, "second");
     fill_bulk_load(&mut cluster, &bulk_load, "second").unwrap();
-    let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Join, 6), (NodeChange::Leave, 4)]);
+    let digest = cluster.stage(
+        0,
+        &[
+            (NodeChange::Join, 5),
+            (NodeChange::Join, 6),
+            (NodeChange::Leave, 4),
+        ],
+    );
     cluster.ring_request(0, commit(&digest)).unwrap();
     cluster.wait_until_settled();
     for key in KEYS {
@@ -347,8 +379,12 @@ fn bulk_load_can_end_during_stalled_ring_change() {
             apply_change(&mut cluster, BulkLoadChange::Renew(bulk_load.ticket)).unwrap();
         }
         match end {
-            "cancel" => drop(apply_change(&mut cluster, BulkLoadChange::Cancel(bulk_load.ticket)).unwrap()),
-            "swap" => drop(apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap()),
+            "cancel" => {
+                drop(apply_change(&mut cluster, BulkLoadChange::Cancel(bulk_load.ticket)).unwrap())
+            }
+            "swap" => {
+                drop(apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap())
+            }
             _ => cluster.wait(25_000),
         }
         let put = Request::Put(write(&cluster, "b", "other", "v"));

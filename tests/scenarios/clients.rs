@@ -113,7 +113,9 @@ fn delayed_write_on_paused_node_does_not_undo_delete() {
         options.lww = lww;
         let mut cluster = TestCluster::with_options(options);
         for key in 0..20 {
-            let owners: Vec<usize> = (0..3).map(|position| cluster.owner(key, position)).collect();
+            let owners: Vec<usize> = (0..3)
+                .map(|position| cluster.owner(key, position))
+                .collect();
             let gateway = (0..5)
                 .find(|node| !owners.contains(node))
                 .expect("five nodes");
@@ -125,7 +127,11 @@ fn delayed_write_on_paused_node_does_not_undo_delete() {
             assert_eq!(cluster.delete(gateway, key, read.context()).1.code(), None);
             cluster.world.resume(stopped);
             cluster.wait(2_000);
-            assert_eq!(cluster.get(gateway, key, 2).ops(), [], "lww {lww}, key {key}");
+            assert_eq!(
+                cluster.get(gateway, key, 2).ops(),
+                [],
+                "lww {lww}, key {key}"
+            );
         }
         cluster.finish();
     }

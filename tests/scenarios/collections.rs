@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::effect::event::CoveragePoint;
 use quorate_sim::{Options, oracle::merkle, test_cluster::TestCluster};
 use quorate_wire::{
-    QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, WaitRequest, WatchedRead,
+    QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response, WaitRequest, WatchedRead,
 };
 
 const ITEMS: u32 = 600;
@@ -142,7 +142,8 @@ fn prefix_waiter_wakes_on_matching_item() {
     let owner = cluster.owner(0, 0);
     let mut query = query(&cluster, false, 2);
     query.range.prefix = Some(cluster.world.workload.name(item).sort);
-    let Some(Response::Query(seen)) = cluster.request(owner, Request::Query(query.clone()), 1_000) else {
+    let Some(Response::Query(seen)) = cluster.request(owner, Request::Query(query.clone()), 1_000)
+    else {
         panic!("no page");
     };
     let watched = WatchedRead::Items {
@@ -162,7 +163,11 @@ fn prefix_waiter_wakes_on_matching_item() {
 }
 
 /// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.
-fn wait_for_change(cluster: &mut TestCluster, seen: &QueryReply, timeout_ms: u32) -> Option<QueryReply> {
+fn wait_for_change(
+    cluster: &mut TestCluster,
+    seen: &QueryReply,
+    timeout_ms: u32,
+) -> Option<QueryReply> {
     let request = Request::Wait(Box::new(WaitRequest {
         watched: WatchedRead::Items {
             query: query(cluster, false, 2),
@@ -238,10 +243,14 @@ fn replicas_are_not_converged_while_merkle_leaf_backs_off() {
                 .iter()
                 .filter_map(|process| process.machine.as_ref());
             let mut pairs = nodes.flat_map(|node| node.view().pair_reports());
-            has_reported |= pairs.any(|pair| pair.last_error.contains("a large collection differs"));
+            has_reported |=
+                pairs.any(|pair| pair.last_error.contains("a large collection differs"));
         });
     }
-    assert!(has_reported && (0..5).any(|node| cluster.has_reached(node, CoveragePoint::WideLeafSkipped)));
+    assert!(
+        has_reported
+            && (0..5).any(|node| cluster.has_reached(node, CoveragePoint::WideLeafSkipped))
+    );
     cluster.finish();
 }
 
@@ -267,7 +276,10 @@ fn hanging_read_during_leaf_scan_does_not_delay_next_repair() {
     };
     cluster.world.hang_reads(leader);
     cluster.wait(60_000);
-    assert!(cluster.world.stored_record(victim, 300).is_none(), "the walk hangs");
+    assert!(
+        cluster.world.stored_record(victim, 300).is_none(),
+        "the walk hangs"
+    );
     cluster.world.resume_reads(leader);
     cluster.wait(10_000);
     assert!(cluster.world.stored_record(victim, 300).is_some());
@@ -315,7 +327,8 @@ fn missed_write_is_repaired_after_restart_without_full_scan() {
         cluster.put(owners[0], item, None);
     }
     cluster.wait(30_000);
-    let read = |cluster: &TestCluster| owners.map(|node| cluster.world.processes[node].disk.values_read);
+    let read =
+        |cluster: &TestCluster| owners.map(|node| cluster.world.processes[node].disk.values_read);
     for (item, at) in (0..).zip(0..3) {
         cluster.world.crash(owners[at], None);
         cluster.put(owners[(at + 1) % 3], item, None);

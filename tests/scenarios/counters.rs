@@ -15,8 +15,8 @@ use quorate_sim::{
     world::clock::unix_ms,
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response, UpdateKind,
-    WriteReply, WriteRequest,
+    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response,
+    UpdateKind, WriteReply, WriteRequest,
 };
 
 const BUCKET: &str = "hits";
@@ -47,12 +47,14 @@ impl CounterFixture {
             ..BucketOptions::default()
         }));
         hits.add(0, 1);
-        (hits.owners, hits.fallbacks) = (0..5).partition(|node| hits.stored_counter(*node).is_some());
+        (hits.owners, hits.fallbacks) =
+            (0..5).partition(|node| hits.stored_counter(*node).is_some());
         hits
     }
 
     fn change_bucket(&mut self, change: BucketChange) {
-        self.cluster.request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
+        self.cluster
+            .request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
         self.cluster.wait(1_000);
     }
 
@@ -219,7 +221,9 @@ fn only_creating_increment_may_set_counter_expiry() {
         expires_at_ms,
         ..hits.increment(7)
     };
-    let rejected = hits.cluster.request(node, Request::Put(named.clone()), 5_000);
+    let rejected = hits
+        .cluster
+        .request(node, Request::Put(named.clone()), 5_000);
     assert!(matches!(rejected, Some(Response::Error(_))), "{rejected:?}");
     named.condition = Condition::IfAbsent;
     hits.write(node, Request::Put(named));
@@ -326,8 +330,9 @@ fn fast_clock_delays_counter_compaction_only_if_unconfirmed() {
     options.limits.gc_interval = Duration::from_secs(1);
     let mut hits = CounterFixture::with(options, 0);
     let node = hits.owners[0];
-    let wait_ms =
-        |hits: &CounterFixture| (hits.cluster.world.compaction_deadline() - hits.cluster.world.now) / 1_000_000;
+    let wait_ms = |hits: &CounterFixture| {
+        (hits.cluster.world.compaction_deadline() - hits.cluster.world.now) / 1_000_000
+    };
     let usual_ms = wait_ms(&hits);
     hits.cluster.world.processes[node].clock.set_offset(160_000);
     hits.cluster.wait(2_000);
@@ -342,7 +347,8 @@ fn fast_clock_delays_counter_compaction_only_if_unconfirmed() {
     };
     hits.write(node, Request::Put(retry));
     let deadline = hits.cluster.world.compaction_deadline();
-    let is_compacted = |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
+    let is_compacted =
+        |hits: &CounterFixture| hits.stored_counter(node).unwrap().duplicates.is_empty();
     hits.cluster.wait(usual_ms);
     assert!(!is_compacted(&hits));
     while !is_compacted(&hits) {

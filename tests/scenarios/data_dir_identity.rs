@@ -36,7 +36,9 @@ fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     cluster.wait(1_000);
     let before = uuid(&cluster.world, b);
     assert!(is_uuid_in_ring(&cluster.world, b));
-    cluster.world.replace_directory(b, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(b, None, DiskImage::default());
     cluster.world.isolate(c);
     cluster.world.start(b);
     cluster.wait(5_000);
@@ -121,7 +123,9 @@ fn reopened_new_data_dir_is_accepted_by_returning_member() {
     cluster.put(a, KEY, None);
     cluster.wait(5_000);
     cluster.world.isolate(c);
-    cluster.world.replace_directory(b, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(b, None, DiskImage::default());
     cluster.world.start(b);
     cluster.wait(3_000);
     let new = uuid(&cluster.world, b);
@@ -177,7 +181,9 @@ fn wiping_each_node_in_turn_loses_no_data() {
     let (op, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
     for node in 0..5 {
-        cluster.world.replace_directory(node, None, DiskImage::default());
+        cluster
+            .world
+            .replace_directory(node, None, DiskImage::default());
         cluster.world.start(node);
         cluster.wait(10_000);
         assert!(is_uuid_in_ring(&cluster.world, node), "n{}", node + 1);

@@ -20,7 +20,10 @@ fn owners(cluster: &TestCluster) -> [usize; 3] {
 }
 
 /// Runs `action`, and counts the writes to replicas until these have answered.
-fn count_writes<T>(cluster: &mut TestCluster, action: impl FnOnce(&mut TestCluster) -> T) -> (T, DeltaCounts) {
+fn count_writes<T>(
+    cluster: &mut TestCluster,
+    action: impl FnOnce(&mut TestCluster) -> T,
+) -> (T, DeltaCounts) {
     cluster.wait(50);
     cluster.world.delta_counts = DeltaCounts::default();
     let result = action(cluster);
@@ -34,7 +37,12 @@ const fn counts_by_kind(writes: DeltaCounts) -> [u64; 3] {
 }
 
 /// Replaces the key's value `times` times. Returns the last context.
-fn overwrite(cluster: &mut TestCluster, node: usize, mut seen: Option<ReadContext>, times: usize) -> Option<ReadContext> {
+fn overwrite(
+    cluster: &mut TestCluster,
+    node: usize,
+    mut seen: Option<ReadContext>,
+    times: usize,
+) -> Option<ReadContext> {
     for _ in 0..times {
         seen = Some(cluster.put_large(node, KEY, seen, SMALL_BYTES).1.context());
     }
@@ -52,7 +60,9 @@ fn delta_for_small_sibling_omits_large_sibling() {
     let mut cluster = TestCluster::new(1);
     let [a, ..] = owners(&cluster);
     let (large, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
-    let ((small, _), writes) = count_writes(&mut cluster, |cluster| cluster.put_large(a, KEY, None, SMALL_BYTES));
+    let ((small, _), writes) = count_writes(&mut cluster, |cluster| {
+        cluster.put_large(a, KEY, None, SMALL_BYTES)
+    });
     println!(
         "{writes:?}, stored: {:?}",
         cluster.world.stored_record(a, KEY).map(|bytes| bytes.len())
@@ -76,7 +86,9 @@ fn replicated_bytes_do_not_grow_with_key_history() {
         // A compaction of the key may fall into the time of one put, and sends the whole record.
         let two = [(); 2].map(|()| {
             let writes;
-            (seen, writes) = count_writes(&mut cluster, |cluster| overwrite(cluster, a, seen.take(), 1));
+            (seen, writes) = count_writes(&mut cluster, |cluster| {
+                overwrite(cluster, a, seen.take(), 1)
+            });
             writes
         });
         let writes = two.into_iter().min_by_key(|writes| writes.bytes).unwrap();
@@ -119,7 +131,10 @@ fn replica_without_delta_base_gets_full_record_after_ack() {
     let [a, _, c] = owners(&cluster);
     let (seen, writes) = count_writes(&mut cluster, |cluster| {
         cluster.world.network.restore_links();
-        cluster.world.network.stall(a, c, cluster.world.now + 30_000_000);
+        cluster
+            .world
+            .network
+            .stall(a, c, cluster.world.now + 30_000_000);
         overwrite(cluster, a, seen, 1)
     });
     assert_eq!(counts_by_kind(writes), [2, 1, 1]);
@@ -139,7 +154,10 @@ fn quorum_replica_without_delta_base_gets_full_record() {
         overwrite(cluster, a, seen, 1)
     });
     assert_eq!(counts_by_kind(writes), [2, 1, 1]);
-    assert_eq!(cluster.world.stored_record(a, KEY), cluster.world.stored_record(c, KEY));
+    assert_eq!(
+        cluster.world.stored_record(a, KEY),
+        cluster.world.stored_record(c, KEY)
+    );
     cluster.finish();
 }
 
@@ -156,7 +174,10 @@ fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     let seen = cluster.get(c, KEY, 1).context();
     let (_, writes) = count_writes(&mut cluster, |cluster| cluster.put(a, KEY, Some(seen)));
     assert_eq!(writes.delta, 2);
-    assert_eq!(cluster.world.stored_record(a, KEY), cluster.world.stored_record(b, KEY));
+    assert_eq!(
+        cluster.world.stored_record(a, KEY),
+        cluster.world.stored_record(b, KEY)
+    );
     cluster.world.crash(a, None);
     cluster.send(b, replaced);
     assert_eq!(
@@ -270,7 +291,10 @@ fn strong_write_delta_contains_only_new_operations() {
     let got = counter.cluster.request(c, get, 2_000);
     assert!(matches!(got, Some(Response::Got(got)) if got.version == Some(106)));
     let responses = counter.cluster.world.digest_counts;
-    assert!(responses.not_modified > 0 && responses.full_records == 0, "{responses:?}");
+    assert!(
+        responses.not_modified > 0 && responses.full_records == 0,
+        "{responses:?}"
+    );
     counter.cluster.finish();
 }
 

@@ -34,7 +34,11 @@ fn corrupt_bytes_are_neither_served_nor_replicated() {
         let (first, _) = cluster.put(a, KEY, None);
         cluster.wait(1_000);
         assert!(cluster.world.corrupt(b, KEY), "the record was there");
-        assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "from another replica");
+        assert_eq!(
+            cluster.get(b, KEY, 1).ops(),
+            [first],
+            "from another replica"
+        );
         let (second, _) = cluster.put(b, KEY, None);
         cluster.wait(1_000);
         assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second]);
@@ -72,7 +76,8 @@ fn lost_block_refill_waits_for_intact_replica() {
     cluster.world.crash(b, None);
     cluster.world.start(b);
     cluster.wait(20_000);
-    let gaps = |cluster: &TestCluster| [a, b].map(|node| cluster.world.processes[node].disk.gaps().len());
+    let gaps =
+        |cluster: &TestCluster| [a, b].map(|node| cluster.world.processes[node].disk.gaps().len());
     assert_eq!(gaps(&cluster), [1, 1]);
     assert_eq!(cluster.get(a, KEY, 3).code(), Some(ErrorCode::Unavailable));
     cluster.world.start(c);
@@ -284,14 +289,23 @@ fn rolled_back_records_are_detected_and_repaired() {
     options.anti_entropy.audit_pause = Duration::from_secs(1);
     let mut cluster = TestCluster::with_options(options);
     let b = cluster.owner(KEY, 1);
-    let owns = |cluster: &TestCluster, key: u32| (0..3).any(|position| cluster.owner(key, position) == b);
-    let keys: Vec<u32> = (0..100).filter(|key| owns(&cluster, *key)).take(20).collect();
+    let owns =
+        |cluster: &TestCluster, key: u32| (0..3).any(|position| cluster.owner(key, position) == b);
+    let keys: Vec<u32> = (0..100)
+        .filter(|key| owns(&cluster, *key))
+        .take(20)
+        .collect();
     let mut old = Vec::new();
     for &key in &keys {
         let node = cluster.owner(key, 0);
         cluster.put(node, key, None);
         cluster.wait(100);
-        old.push(cluster.world.stored_record(b, key).expect("it owns the key"));
+        old.push(
+            cluster
+                .world
+                .stored_record(b, key)
+                .expect("it owns the key"),
+        );
         cluster.put(node, key, None);
     }
     cluster.wait(5_000);
@@ -300,7 +314,11 @@ fn rolled_back_records_are_detected_and_repaired() {
     }
     cluster.wait(15_000);
     for (&key, old) in keys.iter().zip(&old) {
-        assert_ne!(cluster.world.stored_record(b, key).as_ref(), Some(old), "key {key}");
+        assert_ne!(
+            cluster.world.stored_record(b, key).as_ref(),
+            Some(old),
+            "key {key}"
+        );
     }
     cluster.finish();
 }

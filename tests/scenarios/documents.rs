@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::storage::Table;
-use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster, world::clock::unix_ms};
+use quorate_sim::{
+    Options, options::SiteOptions, test_cluster::TestCluster, world::clock::unix_ms,
+};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorCode, FeedRequest, GetReply, GetRequest,
-    IndexInfo, Mode, QueryRequest, QueryRange, Request, Response, Sites, QuerySource, TermKind, UpdateKind,
-    Version, WaitRequest, WatchedRead, WriteRequest,
+    IndexInfo, Mode, QueryRange, QueryRequest, QuerySource, Request, Response, Sites, TermKind,
+    UpdateKind, Version, WaitRequest, WatchedRead, WriteRequest,
 };
 use serde_json::{Value, json};
 
@@ -74,7 +76,10 @@ impl DocumentFixture {
             cluster.await_bucket(serial).expect("the cluster is calm");
         }
         cluster.wait(3_000);
-        Self { cluster, last_op_id: 0 }
+        Self {
+            cluster,
+            last_op_id: 0,
+        }
     }
 
     /// Three nodes with strict quorums.
@@ -177,7 +182,11 @@ impl DocumentFixture {
     fn assert_value(&mut self, document: Value, conflicts: Value) {
         let expected = (document, conflicts);
         for node in 0..self.cluster.world.processes.len() {
-            assert_eq!(value_and_conflicts(&self.get(node).siblings), expected, "node {node}");
+            assert_eq!(
+                value_and_conflicts(&self.get(node).siblings),
+                expected,
+                "node {node}"
+            );
         }
     }
 
@@ -263,7 +272,8 @@ fn sites_merge_patches_and_keep_conflict_until_field_is_written() {
 
 #[test]
 fn delete_keeps_concurrently_written_fields() {
-    let mut fixture = DocumentFixture::partitioned_sites(json!({"name": "Ada", "home": {"zip": 1}}));
+    let mut fixture =
+        DocumentFixture::partitioned_sites(json!({"name": "Ada", "home": {"zip": 1}}));
     fixture.patch(US, json!({"home": {"door": 3}}));
     fixture.patch(EU, Value::Null);
     assert!(fixture.get(EU).siblings.is_empty());
@@ -476,7 +486,11 @@ fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
         };
         fixture.send(1, write);
         fixture.cluster.wait(90_000);
-        assert_eq!(fixture.nodes_with_rows(Table::Objects).len(), holders, "{ttl_ms:?}");
+        assert_eq!(
+            fixture.nodes_with_rows(Table::Objects).len(),
+            holders,
+            "{ttl_ms:?}"
+        );
         assert!(fixture.nodes_with_rows(Table::Index).is_empty());
     }
     fixture.assert_value(json!({}), json!({}));
@@ -496,7 +510,9 @@ fn all_sites_write_reads_from_all_sites_first() {
         if is_conditional {
             (write.context, write.condition) = (context, Condition::IfMatch);
             let response = fixture.call(EU, Request::Put(write));
-            assert!(matches!(response, Response::Error(error) if error.code == ErrorCode::Conflict));
+            assert!(
+                matches!(response, Response::Error(error) if error.code == ErrorCode::Conflict)
+            );
         } else {
             fixture.send(EU, write);
             fixture.assert_value(json!({"a": 1}), json!({}));

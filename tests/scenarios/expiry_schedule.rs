@@ -31,7 +31,9 @@ fn cluster_with_bucket(seed: u64, mode: Mode) -> TestCluster {
     };
     expect_ok(
         &mut cluster,
-        BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS),
+        BucketChange::Create(options)
+            .for_bucket(BUCKET)
+            .with_timeout(TIMEOUT_MS),
     );
     cluster.wait(2_000);
     cluster
@@ -138,9 +140,19 @@ fn schedule_rows_follow_ring_change_and_bucket_drop() {
     assert!(cluster.ring_request(0, commit(&digest)).is_ok());
     cluster.wait_until_settled();
     cluster.wait(10_000);
-    assert!(cluster.world.processes[1].disk.keys(Table::DueWork).is_empty());
+    assert!(
+        cluster.world.processes[1]
+            .disk
+            .keys(Table::DueWork)
+            .is_empty()
+    );
     assert_eq!(row_count(&cluster, Table::DueWork), 3 * 40);
-    expect_ok(&mut cluster, BucketChange::Drop.for_bucket(BUCKET).with_timeout(TIMEOUT_MS));
+    expect_ok(
+        &mut cluster,
+        BucketChange::Drop
+            .for_bucket(BUCKET)
+            .with_timeout(TIMEOUT_MS),
+    );
     cluster.wait(10_000);
     assert_eq!(row_count(&cluster, Table::DueWork), 0);
 }

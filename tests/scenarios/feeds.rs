@@ -60,7 +60,10 @@ fn waiter_racing_with_write_wakes_promptly() {
     }
     let began = cluster.world.now;
     let request = wait_request(&cluster, "default", Some(seen.context));
-    assert_eq!(cluster.request(0, request, 9_000), Some(Response::Unchanged));
+    assert_eq!(
+        cluster.request(0, request, 9_000),
+        Some(Response::Unchanged)
+    );
     assert!(cluster.world.now >= began + 4_900 * MS);
     cluster.finish();
 }
@@ -102,7 +105,11 @@ fn feed_request(cursor: &Bytes) -> FeedRequest {
     }
 }
 
-fn read_page(cluster: &mut TestCluster, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
+fn read_page(
+    cluster: &mut TestCluster,
+    node: usize,
+    cursor: &Bytes,
+) -> Result<FeedReply, ErrorCode> {
     let response = cluster.request(node, Request::Feed(feed_request(cursor)), 9_000);
     if let Some(Response::Error(error)) = &response {
         return Err(error.code);
@@ -184,7 +191,9 @@ fn disabling_feed_invalidates_its_cursors() {
         };
         cluster.request(
             0,
-            BucketChange::Set(options).for_bucket("default").with_timeout(5_000),
+            BucketChange::Set(options)
+                .for_bucket("default")
+                .with_timeout(5_000),
             5_000,
         );
         assert_eq!(read_page(&mut cluster, 1, &cursor), Err(code));
@@ -219,7 +228,9 @@ fn cursor_survives_one_disk_loss_but_needs_resync_after_two() {
     let away = snapshot_cursor(&mut cluster);
     let mut cursor = away.clone();
     for node in [0, 1, 2] {
-        cluster.world.replace_directory(node, None, DiskImage::default());
+        cluster
+            .world
+            .replace_directory(node, None, DiskImage::default());
         cluster.world.start(node);
         cluster.wait(60_000);
         cursor = read_page(&mut cluster, 4, &cursor).unwrap().cursor;
@@ -237,7 +248,10 @@ fn feed_follows_log_of_high_latency_member() {
         cluster.get(0, key % 3, 3);
         cursor = read_page(&mut cluster, 0, &cursor).unwrap().cursor;
     }
-    assert_eq!(read_page(&mut cluster, 0, &cursor).unwrap().unresponsive, [""; 0]);
+    assert_eq!(
+        read_page(&mut cluster, 0, &cursor).unwrap().unresponsive,
+        [""; 0]
+    );
 }
 
 #[test]
@@ -250,7 +264,9 @@ fn busy_log_does_not_block_trimming_of_other_log() {
     };
     cluster.request(
         0,
-        BucketChange::Create(options).for_bucket("quiet").with_timeout(5_000),
+        BucketChange::Create(options)
+            .for_bucket("quiet")
+            .with_timeout(5_000),
         5_000,
     );
     let owner = cluster.owner(KEY, 0);
@@ -300,7 +316,12 @@ fn cut_links(cluster: &mut TestCluster, one: usize, others: &[usize]) {
 }
 
 /// Reads this many pages. Returns the number of values in the last change.
-fn read_pages(cluster: &mut TestCluster, node: usize, cursor: &mut Bytes, pages: usize) -> Option<usize> {
+fn read_pages(
+    cluster: &mut TestCluster,
+    node: usize,
+    cursor: &mut Bytes,
+    pages: usize,
+) -> Option<usize> {
     let mut values = None;
     for _ in 0..pages {
         let Ok(next) = read_page(cluster, node, cursor) else {
@@ -371,7 +392,13 @@ fn isolated_node_rejects_feed_and_wait_requests() {
         );
         cluster.wait(4_000);
     }
-    assert_eq!(read_page(&mut cluster, other, &cursor).unwrap().changes.len(), 1);
+    assert_eq!(
+        read_page(&mut cluster, other, &cursor)
+            .unwrap()
+            .changes
+            .len(),
+        1
+    );
 
     let mut wait_with_one_replica = |node, wait_ms| {
         let get = GetRequest {
@@ -441,7 +468,8 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
         cluster.world.run_until(began + step * step * MS / 50);
         cluster.world.network.stall(a, node, began + 1_500 * MS);
         cluster.await_result(serial);
-        let Some(CallOutcome::Response(response, _)) = cluster.world.outcomes.as_ref().unwrap().get(&serial)
+        let Some(CallOutcome::Response(response, _)) =
+            cluster.world.outcomes.as_ref().unwrap().get(&serial)
         else {
             panic!("the page is answered");
         };
@@ -466,7 +494,9 @@ fn feed_reads_log_of_rebuilt_node_from_start() {
     cluster.world.start(a);
     cluster.wait(10_000);
     let mut cursor = snapshot_cursor(&mut cluster);
-    cluster.world.replace_directory(a, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(a, None, DiskImage::default());
     cluster.world.start(a);
     cluster.wait(60_000);
     cut_links(&mut cluster, c, &[a, b]);
@@ -481,7 +511,9 @@ fn second_disk_loss_forces_resync_if_rebuilt_log_was_unread() {
     for is_rebuilding in [true, false] {
         let mut cluster = with_long_timeouts(13, HOUR_MS);
         let mut cursor = snapshot_cursor(&mut cluster);
-        cluster.world.replace_directory(0, None, DiskImage::default());
+        cluster
+            .world
+            .replace_directory(0, None, DiskImage::default());
         cluster.world.start(0);
         if is_rebuilding {
             while cluster
@@ -500,7 +532,9 @@ fn second_disk_loss_forces_resync_if_rebuilt_log_was_unread() {
         read_pages(&mut cluster, 4, &mut cursor, 2);
         cluster.world.network.restore_links();
         cluster.wait(60_000);
-        cluster.world.replace_directory(1, None, DiskImage::default());
+        cluster
+            .world
+            .replace_directory(1, None, DiskImage::default());
         cluster.world.start(1);
         cluster.wait(60_000);
         assert_eq!(
@@ -524,8 +558,17 @@ fn waiting_feed_request_fails_when_feed_is_disabled() {
         feed_ms: Some(0),
         ..BucketOptions::default()
     };
-    cluster.request(0, BucketChange::Set(off).for_bucket("default").with_timeout(5_000), 5_000);
-    assert_eq!(cluster.await_result(waiting).code(), Some(ErrorCode::InvalidArgument));
+    cluster.request(
+        0,
+        BucketChange::Set(off)
+            .for_bucket("default")
+            .with_timeout(5_000),
+        5_000,
+    );
+    assert_eq!(
+        cluster.await_result(waiting).code(),
+        Some(ErrorCode::InvalidArgument)
+    );
 }
 
 #[test]
@@ -537,7 +580,10 @@ fn record_and_feed_entry_are_written_atomically() {
     while cluster.world.stored_record(owner, KEY).is_none() {
         cluster.world.step();
     }
-    assert_eq!(cluster.world.processes[owner].disk.keys(Table::Feed).len(), 1);
+    assert_eq!(
+        cluster.world.processes[owner].disk.keys(Table::Feed).len(),
+        1
+    );
 }
 
 #[test]

@@ -55,7 +55,9 @@ fn with_replicas(n: u8) -> (TestCluster, Vec<usize>) {
 }
 
 fn wipe(cluster: &mut TestCluster, node: usize) {
-    cluster.world.replace_directory(node, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(node, None, DiskImage::default());
     cluster.world.start(node);
 }
 
@@ -71,7 +73,10 @@ fn fencing_tokens_increase_after_home_site_loss() {
     cluster.wait(4_000);
     assert_eq!([(); 3].map(|()| next_token(&mut cluster, 0)), [2, 3, 4]);
     cluster.world.lose_site(0);
-    cluster.world.heal_and_check().expect("the site is given up");
+    cluster
+        .world
+        .heal_and_check()
+        .expect("the site is given up");
     let next = next_token(&mut cluster, 3);
     assert!(4 < next && next < 1 << 53, "{next}");
     assert_eq!(next_token(&mut cluster, 3), next + 1);
@@ -119,7 +124,9 @@ fn fencing_tokens_increase_after_leaving_owner_loses_disk() {
     let before = next_token(&mut cluster, nodes[0]);
     let digest = cluster.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
     cluster.world.crash(nodes[0], None);
-    cluster.ring_request(nodes[1], commit(&digest)).expect("a commit");
+    cluster
+        .ring_request(nodes[1], commit(&digest))
+        .expect("a commit");
     assert_eq!(cluster.config().phase, Phase::Moving);
     wipe(&mut cluster, nodes[0]);
     cluster.wait_until_settled();

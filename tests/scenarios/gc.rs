@@ -76,7 +76,11 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
     cluster.world.crash(c, None);
     cluster.delete(b, KEY, seen);
     cluster.wait(60_000);
-    assert_eq!(copy_count(&cluster), 3, "the one that is down holds the value");
+    assert_eq!(
+        copy_count(&cluster),
+        3,
+        "the one that is down holds the value"
+    );
     cluster.world.start(c);
     cluster.wait(20_000);
     assert_eq!(copy_count(&cluster), 0);
@@ -87,7 +91,9 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
 #[test]
 fn gc_waits_for_down_non_owner() {
     let mut cluster = eager_gc_cluster(332);
-    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
+    let owners: Vec<usize> = (0..3)
+        .map(|position| cluster.owner(KEY, position))
+        .collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
     cluster.world.crash(other, None);
     put_and_delete(&mut cluster);
@@ -244,7 +250,9 @@ fn write_concurrent_with_gc_survives() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn version_vector_stays_small_across_thousand_restarts() {
     let mut cluster = eager_gc_cluster(335);
-    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
+    let owners: Vec<usize> = (0..3)
+        .map(|position| cluster.owner(KEY, position))
+        .collect();
     let mut last = None;
     for round in 0..334 {
         for &node in &owners {
@@ -304,7 +312,9 @@ fn gc_waits_for_former_member_with_hint() {
     cluster.wait(5_000);
     cluster.ring_request(a, replace).expect("it is staged");
     let digest = cluster.plan_digest(a).expect("a plan");
-    cluster.ring_request(a, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(a, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(10_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
@@ -384,7 +394,9 @@ fn gc_ignores_dead_node_whose_removal_one_member_missed() {
     cluster.wait(20_000);
     for change in [(NodeChange::Remove, dead), (NodeChange::Weight, 0)] {
         let digest = cluster.stage(0, &[change]);
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         cluster.wait(30_000);
     }
     cluster.world.start(away);

@@ -1,7 +1,9 @@
 //! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
 //! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
 
-use quorate_sim::{Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster};
+use quorate_sim::{
+    Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster,
+};
 use quorate_store::memory::DiskImage;
 use quorate_wire::Condition;
 
@@ -141,7 +143,9 @@ fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
         "the coordinator has delivered its hint"
     );
     assert!(cluster.world.stored_record(b, KEY).is_some());
-    cluster.world.replace_directory(b, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(b, None, DiskImage::default());
     cluster.world.resume(c);
     assert_eq!(cluster.await_result(serial).ops(), [write]);
     let exemptions = ExemptionCounts::take().to_string();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event,
-    storage::{BucketId, Command, RecordKey, Table, IoId, format, gap::Gap, quarantine},
+    storage::{BucketId, Command, IoId, RecordKey, Table, format, gap::Gap, quarantine},
 };
 use quorate_ring::Target;
 use quorate_sim::{
@@ -55,7 +55,11 @@ impl GapFixture {
             ..BucketOptions::default()
         };
         fixture
-            .call(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS))
+            .call(
+                BucketChange::Create(options)
+                    .for_bucket(BUCKET)
+                    .with_timeout(TIMEOUT_MS),
+            )
             .unwrap();
         fixture.cluster.wait(1_000);
         fixture.put("k", "old").unwrap();
@@ -218,7 +222,9 @@ impl GapFixture {
     fn change_ring(&mut self, stage: NodeChange, nodes: &[usize]) {
         let changes: Vec<_> = nodes.iter().map(|node| (stage, *node)).collect();
         let digest = self.cluster.stage(self.gateway, &changes);
-        self.cluster.ring_request(self.gateway, commit(&digest)).unwrap();
+        self.cluster
+            .ring_request(self.gateway, commit(&digest))
+            .unwrap();
     }
 
     fn restart(&mut self, node: usize) {

@@ -45,28 +45,31 @@ use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
 mod access;
-mod node_admission;
 mod anti_entropy;
 mod availability;
 mod batches;
 mod buckets;
+mod bulk_loads;
 mod clients;
 mod clocks;
 mod collections;
 mod counters;
+mod data_dir_identity;
 mod deltas;
+mod disk_faults;
 mod documents;
 mod expiry_schedule;
 mod feeds;
-mod lost_ranges;
+mod fencing_tokens;
 mod gc;
+mod hanging_disk_reads;
 mod hints;
-mod data_dir_identity;
+mod lost_ranges;
 mod maintenance;
 mod membership;
-mod update_operations;
 mod network;
 mod network_partitions;
+mod node_admission;
 mod quarantine;
 mod rare_paths;
 mod reads;
@@ -77,12 +80,9 @@ mod ring_changes;
 mod scale;
 mod sessions;
 mod sites;
-mod hanging_disk_reads;
-mod disk_faults;
 mod strong_keys;
-mod bulk_loads;
-mod fencing_tokens;
 mod unopenable_store;
+mod update_operations;
 mod upgrade;
 mod zones;
 
@@ -321,7 +321,8 @@ fn racing_conditional_writes_keep_every_acked_value() {
     let second = cluster.prepare_write(KEY, false, Some(seen), Condition::IfMatch);
     let one = cluster.start_write(a, first);
     let two = cluster.start_write(b, second);
-    let failed = [cluster.await_result(one), cluster.await_result(two)].map(|response| response.code());
+    let failed =
+        [cluster.await_result(one), cluster.await_result(two)].map(|response| response.code());
     let live = cluster.get(a, KEY, 3).ops();
     match failed {
         [None, None] => assert_eq!(live, [first, second]),

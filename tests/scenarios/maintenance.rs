@@ -70,11 +70,17 @@ fn scrub_finds_corruption_hidden_by_cache() {
 fn overlapping_scrub_requests_are_all_fulfilled() {
     let mut cluster = without_background_repair(72);
     let a = cluster.owner(KEY, 0);
-    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
+    let machine = cluster.world.processes[a]
+        .machine
+        .as_mut()
+        .expect("it runs");
     let requests = [(); 3].map(|()| machine.scrub(true).requested);
     cluster.world.handle_outputs(a);
     cluster.wait(2_000);
-    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
+    let machine = cluster.world.processes[a]
+        .machine
+        .as_mut()
+        .expect("it runs");
     assert_eq!(machine.scrub(false).fulfilled, requests[2]);
     cluster.finish();
 }
@@ -95,7 +101,10 @@ fn verify_reports_corrupt_missing_and_stale_records() {
     }
     cluster.wait(1_000);
     assert_eq!(verify(&mut cluster), []);
-    let old = cluster.world.stored_record(owners[2], KEY).expect("it is there");
+    let old = cluster
+        .world
+        .stored_record(owners[2], KEY)
+        .expect("it is there");
     let node = cluster.owner(KEY, 0);
     cluster.put(node, KEY, None);
     cluster.wait(1_000);
@@ -134,5 +143,8 @@ fn verify_reports_down_node_as_unresponsive() {
             break page;
         }
     };
-    assert_eq!((page.unresponsive, page.differences), (vec![name], Vec::new()));
+    assert_eq!(
+        (page.unresponsive, page.differences),
+        (vec![name], Vec::new())
+    );
 }

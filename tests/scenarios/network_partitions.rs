@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use quorate_sim::{Options, clients::history::OpIndex, faults::nemesis::Fault, test_cluster::TestCluster};
+use quorate_sim::{
+    Options, clients::history::OpIndex, faults::nemesis::Fault, test_cluster::TestCluster,
+};
 use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 
 const MS: u64 = 1_000_000;
@@ -154,7 +156,10 @@ fn isolated_node_rejects_quorum_requests_immediately() {
     cut(&mut cluster, &one_way_links(&others, &[alone]));
     cluster.wait(3_000);
     let began = cluster.world.now;
-    assert_eq!(cluster.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
+    assert_eq!(
+        cluster.get(alone, 0, 2).code(),
+        Some(ErrorCode::Unavailable)
+    );
     let (_, response) = cluster.put(alone, 0, None);
     assert_eq!(response.code(), Some(ErrorCode::Unavailable));
     assert_eq!(cluster.get(alone, 0, 1).ops(), [old[0]]);
@@ -213,7 +218,11 @@ fn strong_requests_do_not_wait_for_unreachable_owners() {
     for number in 0..120_u8 {
         let node = usize::from(number) % NODES;
         let began = cluster.world.now;
-        let response = cluster.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
+        let response = cluster.request(
+            node,
+            lock_request(&format!("l{number}"), number.into()),
+            5_000,
+        );
         match response {
             Some(Response::Written(_)) => {}
             Some(Response::Error(error)) if node != 2 => {
@@ -273,7 +282,10 @@ fn skewed_clock_never_grants_lock_twice() {
         for number in 0..80_u128 {
             let holders = order.into_iter().filter(|node| {
                 let request = lock_request(&format!("l{number}"), 2 * number + *node as u128);
-                matches!(cluster.request(*node, request, 5_000), Some(Response::Written(_)))
+                matches!(
+                    cluster.request(*node, request, 5_000),
+                    Some(Response::Written(_))
+                )
             });
             let holders = holders.count();
             assert!(holders <= 1, "lock {number} has two holders");

@@ -34,7 +34,12 @@ fn deliver_join_reply(cluster: &mut TestCluster, node: usize, from: &str, welcom
 }
 
 /// Returns what a node does about a message.
-fn outputs_for_message(cluster: &mut TestCluster, node: usize, from: &str, message: RingMessage) -> Vec<Output> {
+fn outputs_for_message(
+    cluster: &mut TestCluster,
+    node: usize,
+    from: &str,
+    message: RingMessage,
+) -> Vec<Output> {
     let process = &mut cluster.world.processes[node];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
@@ -48,7 +53,10 @@ fn outputs_for_message(cluster: &mut TestCluster, node: usize, from: &str, messa
 
 /// Asserts that n1 to n4 have no link to `name`, and neither answer it nor take its configuration.
 fn assert_ignored(cluster: &mut TestCluster, name: &str) {
-    let forged = cluster.config().with_directories(&[], "forged".to_owned()).to_bytes();
+    let forged = cluster
+        .config()
+        .with_directories(&[], "forged".to_owned())
+        .to_bytes();
     for node in 0..4 {
         assert!(
             !cluster.world.processes[node]
@@ -119,7 +127,9 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
 
     // The node goes on running, as a stolen one does.
     let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     let Some(Response::Ring(reply)) = cluster.request(0, Request::Ring, 1_000) else {
         panic!("no ring");
     };
@@ -133,14 +143,19 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
 
     // After one more change, neither ring names it.
     let digest = cluster.stage(0, &[(NodeChange::Weight, 0)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(20_000);
     let mut welcome = request_join(&mut cluster, 0, "n5");
     deliver_join_reply(&mut cluster, 4, "n1", &welcome);
     restart(&mut cluster, 1);
     assert_ignored(&mut cluster, "n5");
     let agreed = cluster.config();
-    welcome.config = agreed.with_directories(&[], "forged".to_owned()).to_bytes().into();
+    welcome.config = agreed
+        .with_directories(&[], "forged".to_owned())
+        .to_bytes()
+        .into();
     deliver_join_reply(&mut cluster, 1, "n5", &welcome);
     assert_eq!(cluster.config(), agreed);
     assert!(records_on_others(&cluster) < KEYS);
@@ -148,7 +163,9 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 4)]);
     cluster.wait(30_000);
     assert_eq!(records_on_others(&cluster), KEYS);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait_until_settled();
     assert!(cluster.config().removed.is_empty());
 }
@@ -164,6 +181,9 @@ fn isolated_member_catches_up_through_join_request() {
     cluster.fill_bucket(0, "b0", 3, 0);
     let welcome = request_join(&mut cluster, 0, "n5");
     deliver_join_reply(&mut cluster, 4, "n9", &welcome);
-    let machine = cluster.world.processes[4].machine.as_ref().expect("it runs");
+    let machine = cluster.world.processes[4]
+        .machine
+        .as_ref()
+        .expect("it runs");
     assert_eq!(*machine.view().config(), cluster.config());
 }

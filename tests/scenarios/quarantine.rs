@@ -56,10 +56,17 @@ fn quarantine_retries_failed_scan() {
     let backup = snapshot_then_gc(&mut cluster, 0);
     cluster.world.replace_directory(a, None, backup);
     let key = &cluster.world.layout.store_keys[0];
-    assert!(cluster.world.processes[a].disk.corrupt_as(key, ValueCorruption::Unreadable));
+    assert!(
+        cluster.world.processes[a]
+            .disk
+            .corrupt_as(key, ValueCorruption::Unreadable)
+    );
     cluster.world.start(a);
     cluster.wait(20_000);
-    assert_eq!((copy_count(&cluster), quarantined_count(&cluster, a)), (0, 1));
+    assert_eq!(
+        (copy_count(&cluster), quarantined_count(&cluster, a)),
+        (0, 1)
+    );
     cluster.finish();
 }
 
@@ -94,7 +101,10 @@ fn cloned_data_dir_from_before_gc_is_quarantined() {
     cluster.world.replace_directory(b, None, copy);
     cluster.world.start(b);
     cluster.wait(20_000);
-    assert_eq!((copy_count(&cluster), quarantined_count(&cluster, b)), (0, 1));
+    assert_eq!(
+        (copy_count(&cluster), quarantined_count(&cluster, b)),
+        (0, 1)
+    );
     cluster.finish();
 }
 
@@ -112,7 +122,11 @@ fn crash_during_quarantine_resurrects_no_keys() {
         cluster.world.crash(a, None);
         cluster.world.start(a);
         cluster.wait(20_000);
-        assert_eq!((copy_count(&cluster), quarantined_count(&cluster, a)), (0, 1), "{pause} ms");
+        assert_eq!(
+            (copy_count(&cluster), quarantined_count(&cluster, a)),
+            (0, 1),
+            "{pause} ms"
+        );
         cluster.finish();
     }
 }

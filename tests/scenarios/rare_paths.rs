@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::effect::event::{Event, CoveragePoint};
+use quorate_core::effect::event::{CoveragePoint, Event};
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,
@@ -72,7 +72,8 @@ fn last_replica_with_low_disk_forwards_write_to_fallback() {
     cluster.world.inject(Fault::DiskLow(a, 5_000 * MS));
     let (op, response) = cluster.put(a, KEY, None);
     assert_eq!(response.ops(), [op]);
-    let allocates_dot = |node: &usize| cluster.has_reported(*node, |it| matches!(it, Event::DotAllocated { .. }));
+    let allocates_dot =
+        |node: &usize| cluster.has_reported(*node, |it| matches!(it, Event::DotAllocated { .. }));
     let coordinator = (0..5).find(allocates_dot).expect("the write has a dot");
     assert!(![a, b, c].contains(&coordinator));
     cluster.finish();
@@ -84,7 +85,9 @@ fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(603, true);
     let (op, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
-    cluster.world.replace_directory(b, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(b, None, DiskImage::default());
     cluster.world.isolate(c);
     cluster.world.start(b);
     cluster.wait(5_000);
@@ -99,7 +102,9 @@ fn wiped_node_rejects_local_reads_after_second_restart() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(604, false);
     cluster.put(a, KEY, None);
     cluster.wait(1_000);
-    cluster.world.replace_directory(b, None, DiskImage::default());
+    cluster
+        .world
+        .replace_directory(b, None, DiskImage::default());
     cluster.world.crash(a, None);
     cluster.world.crash(c, None);
     cluster.world.start(b);
@@ -109,7 +114,8 @@ fn wiped_node_rejects_local_reads_after_second_restart() {
     cluster.world.start(b);
     cluster.wait(15_000);
     assert_eq!(cluster.get(b, KEY, 1).code(), Some(ErrorCode::Unavailable));
-    let is_rebuilt = |cluster: &TestCluster| cluster.has_reported(b, |event| *event == Event::Rebuilt);
+    let is_rebuilt =
+        |cluster: &TestCluster| cluster.has_reported(b, |event| *event == Event::Rebuilt);
     assert!(!is_rebuilt(&cluster));
     cluster.world.network.restore_links();
     cluster.world.start(a);
@@ -150,7 +156,9 @@ fn transfer_completes_when_pages_exceed_in_flight_key_limit() {
         cluster.put(cluster.owner(key, 0), key, None);
     }
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(100);
     cluster.wait_until_settled();
     assert!(cluster.has_reached(5, CoveragePoint::PageMergedInParts));
@@ -169,7 +177,9 @@ fn join_resumes_transfers_after_restart() {
         cluster.put(cluster.owner(key, 0), key, None);
     }
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     while cluster.world.processes[5]
         .disk
         .objects()
@@ -194,12 +204,18 @@ fn rejoining_node_does_not_quarantine_postponed_writes() {
     options.workload.keys = 100;
     let mut cluster = TestCluster::with_options(options);
     let digest = cluster.stage(0, &[(NodeChange::Leave, 3)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(10_000);
     cluster.wait_until_settled();
     let digest = cluster.stage(0, &[(NodeChange::Join, 3)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
-    cluster.world.replace_directory(3, None, DiskImage::default());
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
+    cluster
+        .world
+        .replace_directory(3, None, DiskImage::default());
     cluster.world.start(3);
     cluster.world.processes[3].disk.set_slow(true);
     for key in 0..100 {
@@ -238,7 +254,10 @@ fn coordinator_turned_replica_does_not_count_own_hint_as_primary() {
         serials.push(cluster.start_write(fallback, op));
         cluster.wait(5);
     }
-    assert!(cluster.has_reported(fallback, |event| matches!(event, Event::DotAllocated { .. })));
+    assert!(cluster.has_reported(fallback, |event| matches!(
+        event,
+        Event::DotAllocated { .. }
+    )));
     cluster.wait(200);
     cluster.world.network.restore_links();
     let Some(Response::Written(reply)) = cluster.await_admin(serials[serials.len() - 2]) else {

@@ -10,7 +10,10 @@ fn new_cluster(seed: u64) -> TestCluster {
 }
 
 /// Runs `action`, and counts the answers of replicas meanwhile.
-fn count_responses<T>(cluster: &mut TestCluster, action: impl FnOnce(&mut TestCluster) -> T) -> (T, DigestCounts) {
+fn count_responses<T>(
+    cluster: &mut TestCluster,
+    action: impl FnOnce(&mut TestCluster) -> T,
+) -> (T, DigestCounts) {
     let before = cluster.world.digest_counts;
     let result = action(cluster);
     let after = cluster.world.digest_counts;
@@ -73,7 +76,10 @@ fn read_fetches_version_known_only_from_digest() {
         cluster.world.network.restore_links();
         let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(c, KEY, 2));
         assert_eq!(response.ops(), [first, second]);
-        assert!(responses.digest > 0 && responses.full_records > 0, "{responses:?}");
+        assert!(
+            responses.digest > 0 && responses.full_records > 0,
+            "{responses:?}"
+        );
         cluster.finish();
     }
 }

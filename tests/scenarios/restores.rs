@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster};
 use quorate_wire::{
-    BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply, GetRequest, Mode,
-    BatchWriteOutcome, WriteBatchRequest, Request, Response, Restore, RestoredSibling, WriteGuard,
+    BatchWriteOutcome, BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply,
+    GetRequest, Mode, Request, Response, Restore, RestoredSibling, WriteBatchRequest, WriteGuard,
     WriteRequest,
 };
 
@@ -234,7 +234,9 @@ fn batched_restore_applies_once_when_retried() {
             timeout_ms: TIMEOUT_MS,
         });
         for node in 0..2 {
-            let Some(Response::WriteBatch(reply)) = key.cluster.request(node, batch.clone(), TIMEOUT_MS) else {
+            let Some(Response::WriteBatch(reply)) =
+                key.cluster.request(node, batch.clone(), TIMEOUT_MS)
+            else {
                 panic!("the cluster is calm")
             };
             let is_written = matches!(reply.outcomes[..], [BatchWriteOutcome::Written(_)]);

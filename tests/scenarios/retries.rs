@@ -34,7 +34,9 @@ impl RetryFixture {
         };
         cluster.request(
             0,
-            BucketChange::Create(options).for_bucket(BUCKET).with_timeout(5_000),
+            BucketChange::Create(options)
+                .for_bucket(BUCKET)
+                .with_timeout(5_000),
             5_000,
         );
         Self {
@@ -85,7 +87,10 @@ impl RetryFixture {
     }
 
     fn send(&mut self, node: usize, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
-        match self.cluster.request(node, Request::Put(write.clone()), 5_000) {
+        match self
+            .cluster
+            .request(node, Request::Put(write.clone()), 5_000)
+        {
             Some(Response::Written(reply)) => {
                 self.context = Some(reply.context.clone());
                 Ok(reply)
@@ -187,7 +192,11 @@ fn retry_applies_once_despite_many_intervening_writes() {
             key.write(id, value)
         });
         key.send(0, &applied).unwrap();
-        let acked = key.write_many(if key.uses_increments() { 600 } else { RECENT_MAX + 300 });
+        let acked = key.write_many(if key.uses_increments() {
+            600
+        } else {
+            RECENT_MAX + 300
+        });
         assert!(key.resend(&applied).unwrap().resent);
         // Its writer has gone on, so this write is forgotten. A last write keeps its old timestamp.
         let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
@@ -233,7 +242,10 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
             Some(Limit::RememberedOperations),
             "{mode}"
         );
-        assert_eq!(key.values(), [if key.uses_increments() { "1200" } else { "1" }]);
+        assert_eq!(
+            key.values(),
+            [if key.uses_increments() { "1200" } else { "1" }]
+        );
     }
 }
 
@@ -248,7 +260,11 @@ fn slow_clock_does_not_evict_own_op_ids_early() {
     }
     let (record, ..) = key.record(0);
     assert_eq!(record.dedup_horizon_ms(), 0);
-    assert!(record.superseded_ops().all(|known| unix_ms(0) <= known.at_ms));
+    assert!(
+        record
+            .superseded_ops()
+            .all(|known| unix_ms(0) <= known.at_ms)
+    );
 }
 
 #[test]
@@ -332,7 +348,14 @@ fn client_clock_skew_affects_neither_order_expiry_nor_retries() {
             let last = key.uuid_v7_write(skew_ms, 1_000);
             key.send(3, &last).unwrap();
             key.resend(&first).unwrap();
-            assert_eq!(key.values(), [if key.uses_increments() { "1151" } else { "1000" }]);
+            assert_eq!(
+                key.values(),
+                [if key.uses_increments() {
+                    "1151"
+                } else {
+                    "1000"
+                }]
+            );
             let begins_ms = key.read().siblings[0].expires_at_ms.unwrap() - 20_000;
             let meanwhile = began_ms - 10..=unix_ms(key.cluster.world.now);
             assert!(meanwhile.contains(&begins_ms), "{mode}, {skew_ms}");

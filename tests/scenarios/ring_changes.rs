@@ -55,7 +55,9 @@ fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
     let digest = cluster.stage(0, &moving);
     // Slow transfers, so that every step lasts long enough for all these requests.
     cluster.world.network.slow_down(Some(5), 300);
-    cluster.ring_request(3, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(3, commit(&digest))
+        .expect("it is agreed on");
     let mut phases = Vec::new();
     while !cluster.is_settled() {
         phases.push(cluster.config().phase);
@@ -93,7 +95,9 @@ fn quorum_read_repairs_new_owners_during_ring_change() {
         cluster.world.network.set_cut(old, new, true);
         cluster.world.network.set_cut(new, old, true);
     }
-    cluster.ring_request(4, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(4, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(2_000);
     let has_arrived = |cluster: &TestCluster, key: u32| {
         [5, 6]
@@ -115,7 +119,9 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     let members = [0, 1, 2, 3, 4];
     check_all_keys(&mut cluster, &members);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.world.isolate(5);
     for _ in 0..3 {
         check_all_keys(&mut cluster, &members);
@@ -124,7 +130,9 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     }
     cluster.world.crash(5, None);
     // Abort through another node than the one that began the change.
-    cluster.ring_request(3, RingRequest::Abort).expect("it is taken back");
+    cluster
+        .ring_request(3, RingRequest::Abort)
+        .expect("it is taken back");
     cluster.wait_until_settled();
     let ring = cluster.config();
     assert!(ring.ring.members().iter().all(|node| node.name != "n6"));
@@ -144,7 +152,9 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Leave, 4), (NodeChange::Join, 5)]);
         cluster.world.network.slow_down(Some(5), 300);
-        cluster.ring_request(1, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(1, commit(&digest))
+            .expect("it is agreed on");
         cluster.wait(100);
         cluster.world.crash(4, None);
         cluster.wait(10_000);
@@ -153,7 +163,9 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         if comes_back {
             cluster.world.start(4);
         } else {
-            cluster.ring_request(2, RingRequest::Abort).expect("it is taken back");
+            cluster
+                .ring_request(2, RingRequest::Abort)
+                .expect("it is taken back");
             cluster.world.start(4);
         }
         cluster.wait_until_settled();
@@ -187,7 +199,9 @@ fn ring_change_continues_after_coordinator_crash() {
         cluster.wait(10_000);
         if cluster.config().epoch.get() == 2 {
             let digest = cluster.plan_digest(3).expect("a plan");
-            cluster.ring_request(3, commit(&digest)).expect("it is agreed on");
+            cluster
+                .ring_request(3, commit(&digest))
+                .expect("it is agreed on");
         } else {
             resumed += 1;
         }
@@ -215,7 +229,9 @@ fn any_node_can_abort_ring_change_after_coordinator_crash() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
         cluster.world.network.slow_down(Some(5), 300);
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         cluster.wait(50);
         cluster.world.crash(0, None);
         cluster.wait(5_000);
@@ -241,7 +257,9 @@ fn all_nodes_promptly_report_ring_change_completion() {
         let mut cluster = with_spares(seed);
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         cluster.wait_until_settled();
         cluster.wait(300);
         for by in 0..6 {
@@ -305,8 +323,12 @@ fn only_majority_side_commits_ring_change_in_network_partition() {
         .ring_request(3, RingRequest::Unstage)
         .expect("nothing is staged");
     assert_eq!(cluster.stage(3, &[(NodeChange::Weight, 4)]), won);
-    cluster.ring_request(4, commit(&won)).expect("three of five agree");
-    let rejection = cluster.ring_request(1, commit(&lost)).expect_err("it knows now");
+    cluster
+        .ring_request(4, commit(&won))
+        .expect("three of five agree");
+    let rejection = cluster
+        .ring_request(1, commit(&lost))
+        .expect_err("it knows now");
     let code = rejection.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::Unavailable));
     // A commit that is pending when the partition ends reports that another ring change has won.
@@ -393,9 +415,14 @@ fn reads_see_latest_write_while_each_owner_is_replaced() {
     for position in 0..3 {
         let leaver = cluster.owner(0, position);
         let stays = cluster.owner(0, (position + 1) % 3);
-        let digest = cluster.stage(stays, &[(NodeChange::Join, spare), (NodeChange::Leave, leaver)]);
+        let digest = cluster.stage(
+            stays,
+            &[(NodeChange::Join, spare), (NodeChange::Leave, leaver)],
+        );
         cluster.world.network.slow_down(Some(spare), 300);
-        cluster.ring_request(stays, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(stays, commit(&digest))
+            .expect("it is agreed on");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2, 3]);
         }
@@ -416,7 +443,9 @@ fn join_duration_ms(delay_ms: u64) -> u64 {
     let mut cluster = TestCluster::with_options(options);
     cluster.fill_bucket(0, "filled", 3, 300);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     let began = cluster.world.now;
     while !cluster.is_settled() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4, 5]);
@@ -440,7 +469,9 @@ fn network_latency_barely_slows_join() {
 fn leave_until_switched(cluster: &mut TestCluster, leaver: usize) {
     let other = (leaver + 1) % 5;
     let digest = cluster.stage(other, &[(NodeChange::Leave, leaver)]);
-    cluster.ring_request(other, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(other, commit(&digest))
+        .expect("it is agreed on");
     while cluster.config().phase != Phase::Switched {
         cluster.wait(1);
     }
@@ -499,7 +530,9 @@ fn join_completes_despite_store_backpressure() {
     let mut cluster = TestCluster::with_options(options);
     cluster.fill_bucket(0, "many", 3, 3_000);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait_until_settled();
     cluster.finish();
 }
@@ -519,7 +552,9 @@ fn merkle_trees_resize_with_ring_and_still_repair() {
         (NodeChange::Leave, 5),
     ] {
         let digest = cluster.stage(0, &[change]);
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2]);
         }
@@ -586,7 +621,9 @@ fn ring_change_sends_each_record_once_per_new_owner() {
             .ring_request(0, RingRequest::Stage(change.clone()))
             .expect("it is staged");
         let digest = cluster.plan_digest(0).expect("a plan");
-        cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+        cluster
+            .ring_request(0, commit(&digest))
+            .expect("it is agreed on");
         cluster.wait_until_settled();
         let after = stored_copies(&cluster);
         let gained = after.difference(&before).count();

@@ -14,7 +14,10 @@ const NODES: usize = 30;
 const KEY: u32 = 0;
 
 fn unreachable_count(cluster: &TestCluster, by: usize) -> usize {
-    let node = cluster.world.processes[by].machine.as_ref().expect("it runs");
+    let node = cluster.world.processes[by]
+        .machine
+        .as_ref()
+        .expect("it runs");
     node.view().unreachable_members().len()
 }
 
@@ -143,7 +146,9 @@ fn ring_change_completes_without_uninvolved_node() {
     cluster.world.isolate(away);
     cluster.wait(20_000);
     let before = cluster.config().epoch;
-    cluster.ring_request(0, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(20_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
     assert!(
@@ -155,7 +160,11 @@ fn ring_change_completes_without_uninvolved_node() {
     );
     assert!(cluster.reports_change_done(0));
     cluster.use_all_keys(&[0, NODES]);
-    let view = cluster.world.processes[away].machine.as_ref().unwrap().view();
+    let view = cluster.world.processes[away]
+        .machine
+        .as_ref()
+        .unwrap()
+        .view();
     assert_eq!(view.config().epoch, before);
     let moved = (0..200).find(|key| (0..3).any(|at| cluster.owner(*key, at) == NODES));
     let moved = moved.unwrap();
@@ -180,7 +189,9 @@ fn ring_change_waits_for_former_owner() {
     let by = (leaver + 1) % NODES;
     let digest = cluster.stage(by, &[(NodeChange::Leave, leaver)]);
     cluster.world.isolate(leaver);
-    cluster.ring_request(by, commit(&digest)).expect("it is agreed on");
+    cluster
+        .ring_request(by, commit(&digest))
+        .expect("it is agreed on");
     cluster.wait(30_000);
     assert_eq!(cluster.config().phase, Phase::Moving);
     cluster.world.network.restore_links();

@@ -197,10 +197,15 @@ fn partitioned_site_serves_after_full_restart() {
             .iter()
             .filter_map(|process| process.machine.as_ref());
         assert!(
-            machines.all(|node| node.view().is_accepted_by_site_only() && !node.view().is_authoritative())
+            machines
+                .all(|node| node.view().is_accepted_by_site_only()
+                    && !node.view().is_authoritative())
         );
         // Only a strong key that lives in one site trusts that site's word for its owners.
-        assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(), agrees);
+        assert_eq!(
+            put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(),
+            agrees
+        );
         assert!(put(&mut cluster, US, STRONG_BUCKET, None).0.is_some());
         cluster.finish();
     }
@@ -345,7 +350,10 @@ fn site_removal_can_be_repeated_after_another_node_dies() {
     let stage_removal = |cluster: &mut TestCluster, dead: &[usize]| {
         stage_placement(cluster, PLACEMENT, "eu=3");
         stage_placement(cluster, STRONG_PLACEMENT, "eu=3");
-        let removals: Vec<_> = dead.iter().map(|node| (NodeChange::Remove, *node)).collect();
+        let removals: Vec<_> = dead
+            .iter()
+            .map(|node| (NodeChange::Remove, *node))
+            .collect();
         cluster.stage(EU, &removals)
     };
     (5..8).for_each(|node| cluster.world.crash(node, None));
@@ -436,7 +444,10 @@ fn delayed_relay_write_does_not_resurrect_purged_value() {
     let first = cluster.owner(0, 0);
     let writer = cluster.owner(0, 1);
     let arrives = cluster.world.now + 40_000 * MS;
-    cluster.world.network.stall(writer, cluster.owner(0, 3), arrives);
+    cluster
+        .world
+        .network
+        .stall(writer, cluster.owner(0, 3), arrives);
     let (_, response) = cluster.put(writer, 0, None);
     cluster.delete(first, 0, response.context());
     let is_gone = |cluster: &TestCluster| super::gc::copy_count(cluster) == 0;
@@ -511,7 +522,9 @@ fn site_that_missed_abort_rejects_strong_writes_until_heal() {
     cluster.wait(300);
     cluster.world.cut_site(0, true, true);
     cluster.wait(4_000);
-    cluster.ring_request(EU, RingRequest::Abort).expect("an abort");
+    cluster
+        .ring_request(EU, RingRequest::Abort)
+        .expect("an abort");
     cluster.world.plan_strong();
     cluster.wait(15_000);
     let rejection = put(&mut cluster, us, STRONG_BUCKET, None).0;
@@ -589,7 +602,9 @@ fn raising_n_raises_r_to_keep_quorum_overlap() {
     let mut cluster = with_staged_n(1, 2, "eu=3");
     cluster.world.probe_overlap();
     cluster.wait(2_000);
-    let Some(Response::Plan(plan)) = cluster.request(EU, RingRequest::Plan.with_timeout(1_000), 1_000) else {
+    let Some(Response::Plan(plan)) =
+        cluster.request(EU, RingRequest::Plan.with_timeout(1_000), 1_000)
+    else {
         panic!("no plan");
     };
     assert_eq!(
@@ -667,7 +682,10 @@ fn strong_write_needs_new_majority_while_n_grows() {
         .iter()
         .find(|node| cluster.world.processes[**node].is_up())
         .expect("two owners");
-    assert_eq!(put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0, None);
+    assert_eq!(
+        put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0,
+        None
+    );
     (0..5)
         .filter(|node| !old.contains(node))
         .for_each(|node| cluster.world.crash(node, None));
@@ -764,7 +782,9 @@ fn write_during_placement_change_stores_correct_merkle_hash() {
         name: cluster.world.options.bucket().to_owned(),
         target: Target::Placement(STRONG_PLACEMENT.to_owned()),
     };
-    cluster.ring_request(EU, RingRequest::Stage(change)).expect("staged");
+    cluster
+        .ring_request(EU, RingRequest::Stage(change))
+        .expect("staged");
     let digest = cluster.plan_digest(EU).expect("a plan");
     cluster.world.processes[2].disk.set_slow(true);
     cluster.start_ring(EU, commit(&digest));

@@ -64,7 +64,9 @@ impl AppendLogs {
         let token = Token::of(config.ring.seed(), BUCKET, key);
         let processes = &self.cluster.world.processes;
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
-        let mut rings = [config.read_ring()].into_iter().chain(config.write_only_ring());
+        let mut rings = [config.read_ring()]
+            .into_iter()
+            .chain(config.write_only_ring());
         rings.all(|ring| {
             let owners = ring.owners(token, Placement::new(self.n));
             owners.len() / 2 < owners.iter().filter(is_up).count()
@@ -104,7 +106,9 @@ impl AppendLogs {
 
     fn append(&mut self, key: &Bytes) {
         self.last_op_id += 1;
-        let response = self.cluster.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
+        let response = self
+            .cluster
+            .request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
         let is_written = matches!(response, Some(Response::Written(_)));
         assert!(is_written, "{}: {response:?}", self.cluster.config().note);
     }
@@ -144,7 +148,8 @@ impl AppendLogs {
         let name = processes[dead].name.clone();
         self.cluster.wait(5_000);
         assert!(self.cluster.reports_change_done(0));
-        let Some(Response::Status(status)) = self.cluster.request(0, Request::Status, TIMEOUT_MS) else {
+        let Some(Response::Status(status)) = self.cluster.request(0, Request::Status, TIMEOUT_MS)
+        else {
             panic!("no status");
         };
         assert!(status.nodes.iter().all(|node| node.name != name));
@@ -184,7 +189,14 @@ fn joining_and_leaving_members_vote_in_both_ring_change_phases() {
     let changes: [(usize, &[(NodeChange, usize)]); 5] = [
         (3, &[(NodeChange::Join, 3)]),
         (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]),
-        (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4), (NodeChange::Join, 5)]),
+        (
+            3,
+            &[
+                (NodeChange::Join, 3),
+                (NodeChange::Join, 4),
+                (NodeChange::Join, 5),
+            ],
+        ),
         (5, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]),
         (
             5,
@@ -264,7 +276,9 @@ fn shrinking_ring_pulls_missed_writes_before_reads_switch() {
         for key in keys {
             logs.append(&key);
         }
-        let leaves: Vec<_> = (stay..members).map(|node| (NodeChange::Leave, node)).collect();
+        let leaves: Vec<_> = (stay..members)
+            .map(|node| (NodeChange::Leave, node))
+            .collect();
         let digest = logs.cluster.stage(logs.gateway, &leaves);
         logs.cluster
             .ring_request(logs.gateway, commit(&digest))
@@ -315,7 +329,8 @@ fn survivor_of_two_members_serves_after_forced_removal() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn joining_member_wiped_after_voting_registers_new_data_dir() {
     for n in [1, 3] {
-        let mut logs = AppendLogs::with_ring_change(7, 3, n, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]);
+        let mut logs =
+            AppendLogs::with_ring_change(7, 3, n, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]);
         logs.crash_and_wait(1);
         logs.check_all_keys(Phase::Moving);
         let before = logs.cluster.config();
@@ -350,7 +365,12 @@ fn node_lost_during_ring_change_can_be_removed() {
     let joins = 5;
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
-            let mut logs = AppendLogs::with_ring_change(9, 5, 3, &[(NodeChange::Leave, leaves), (NodeChange::Join, joins)]);
+            let mut logs = AppendLogs::with_ring_change(
+                9,
+                5,
+                3,
+                &[(NodeChange::Leave, leaves), (NodeChange::Join, joins)],
+            );
             if phase == Phase::Switched {
                 // Slow this node's disk, so that it is not the first to adopt the phase in which reads use
                 // the new ring.
@@ -409,7 +429,8 @@ fn majority_lost_during_ring_change_can_be_force_removed() {
 fn members_restart_without_nodes_of_previous_ring() {
     for verb in [NodeChange::Leave, NodeChange::Join] {
         let members = if verb == NodeChange::Leave { 6 } else { 3 };
-        let mut logs = AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
+        let mut logs =
+            AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
         if verb == NodeChange::Join {
             logs.crash_and_wait(5);
             logs.cluster
@@ -449,7 +470,9 @@ fn dead_nodes_can_be_removed_consecutively() {
         } else {
             commit(&digest)
         };
-        logs.cluster.ring_request(0, request).expect("it is agreed on");
+        logs.cluster
+            .ring_request(0, request)
+            .expect("it is agreed on");
         logs.cluster.wait_until_settled();
         logs.assert_ring_lacks(&[2, 3], 2);
         logs.check_all_keys(Phase::Stable);
@@ -489,8 +512,9 @@ fn proposer_reports_limit_that_caused_rejection() {
     let rejection = Event::Rejected {
         limit: Limit::StoreQueueBytes,
     };
-    let has_rejected =
-        |cluster: &TestCluster| (0..5).any(|node| cluster.has_reported(node, |it| *it == rejection));
+    let has_rejected = |cluster: &TestCluster| {
+        (0..5).any(|node| cluster.has_reported(node, |it| *it == rejection))
+    };
     cluster.world.events = Some(Vec::new());
     let writes: Vec<u64> = (0..KEYS)
         .map(|number| {
@@ -511,7 +535,13 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
     cluster.fill_bucket(0, BUCKET, 3, 1);
     let token = Token::of(cluster.config().ring.seed(), BUCKET, b"0");
     let owners = cluster.config().ring.owners(token, Placement::new(3));
-    let number = |id| cluster.world.processes.iter().position(|node| node.id == id);
+    let number = |id| {
+        cluster
+            .world
+            .processes
+            .iter()
+            .position(|node| node.id == id)
+    };
     let [reader, others @ ..] = [0, 1, 2].map(|at| number(owners[at]).unwrap());
     let read_ms = |cluster: &mut TestCluster| {
         let get = GetRequest {

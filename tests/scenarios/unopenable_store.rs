@@ -39,14 +39,20 @@ fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-fn collect_member_reports(cluster: &mut TestCluster, node: usize) -> BTreeMap<NodeId, JoinResponse> {
+fn collect_member_reports(
+    cluster: &mut TestCluster,
+    node: usize,
+) -> BTreeMap<NodeId, JoinResponse> {
     let mut responses = BTreeMap::new();
     for peer in 0..cluster.world.processes.len() {
         let process = &mut cluster.world.processes[peer];
         let moment = process.clock.moment(cluster.world.now);
         if let Some(machine) = &mut process.machine {
-            let response =
-                machine.handle_unopenable_report(moment, &KeyLayout::member(&node_name(node)), "corrupt");
+            let response = machine.handle_unopenable_report(
+                moment,
+                &KeyLayout::member(&node_name(node)),
+                "corrupt",
+            );
             responses.extend(response.ok().map(|welcome| (process.id, welcome)));
             cluster.world.handle_outputs(peer);
         }
@@ -100,7 +106,10 @@ fn unopenable_store_is_rebuilt_once_other_replicas_are_up() {
         Err(RebuildBlocker::Unresponsive(node_name(0)))
     );
     cluster.world.crash(2, None);
-    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::NoResponse));
+    assert_eq!(
+        start_unopenable(&mut cluster, 0),
+        Err(RebuildBlocker::NoResponse)
+    );
     cluster.world.start(1);
     cluster.world.start(2);
     cluster.wait(5_000);
@@ -132,7 +141,10 @@ fn unopenable_store_is_kept_only_if_peer_lost_shared_range() {
         check_rebuild(cluster.world.processes[outside].id, &responses),
         Ok(())
     );
-    assert_eq!(start_unopenable(&mut cluster, a), Err(RebuildBlocker::Gap(node_name(b))));
+    assert_eq!(
+        start_unopenable(&mut cluster, a),
+        Err(RebuildBlocker::Gap(node_name(b)))
+    );
 }
 
 #[test]
@@ -156,8 +168,13 @@ fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
 fn unopenable_store_is_kept_during_ring_change() {
     let mut cluster = filled_cluster(5, 5);
     let digest = cluster.stage(1, &[(NodeChange::Leave, 4)]);
-    cluster.ring_request(1, commit(&digest)).expect("the change begins");
-    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::RingChange));
+    cluster
+        .ring_request(1, commit(&digest))
+        .expect("the change begins");
+    assert_eq!(
+        start_unopenable(&mut cluster, 0),
+        Err(RebuildBlocker::RingChange)
+    );
 }
 
 #[test]

@@ -21,7 +21,9 @@ fn with_bucket(mode: Mode, sorted: bool) -> TestCluster {
     };
     cluster.request(
         0,
-        BucketChange::Create(options).for_bucket("merged").with_timeout(5_000),
+        BucketChange::Create(options)
+            .for_bucket("merged")
+            .with_timeout(5_000),
         5_000,
     );
     cluster
@@ -31,7 +33,11 @@ fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
     let value = match update {
         UpdateKind::Increment => "1",
         UpdateKind::Set => r#"{"term":"same"}"#,
-        UpdateKind::Add | UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire | UpdateKind::Renew => "",
+        UpdateKind::Add
+        | UpdateKind::Append
+        | UpdateKind::Read
+        | UpdateKind::Expire
+        | UpdateKind::Renew => "",
         UpdateKind::Patch => "{}",
     };
     WriteRequest {
@@ -68,9 +74,15 @@ fn blind_delete_is_rejected_in_siblings_and_counter_modes() {
 fn apply(cluster: &mut TestCluster, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
     let put = Request::Put(write_request(update, op, resent));
     let response = cluster.request(0, put, 5_000);
-    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
+    assert!(
+        matches!(response, Some(Response::Written(_))),
+        "{response:?}"
+    );
     cluster.wait(100);
-    let objects = cluster.world.processes[0].disk.objects().unwrap_or_default();
+    let objects = cluster.world.processes[0]
+        .disk
+        .objects()
+        .unwrap_or_default();
     let mut records = objects
         .iter()
         .filter_map(|(key, bytes)| format::decode(&RecordKey::parse(key)?, bytes).ok());
@@ -113,7 +125,10 @@ fn remove(cluster: &mut TestCluster, seen: GetReply) {
         ..write_request(UpdateKind::Set, 99, false)
     };
     let response = cluster.request(0, Request::Delete(delete), 5_000);
-    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
+    assert!(
+        matches!(response, Some(Response::Written(_))),
+        "{response:?}"
+    );
 }
 
 /// The first attempt of an add stays on a node that is cut off. The others apply its retry, and remove it.
@@ -299,7 +314,10 @@ fn retried_increment_changes_hash_and_is_not_compacted_early() {
     let [first, again] = [&first, &again].map(|record| record.counter().unwrap());
     assert_eq!((first.value(), again.value()), (Some(1), Some(1)));
     assert_ne!(first.hash(), again.hash());
-    assert!(again.propose_compaction(&[], 1).is_none() && again.propose_compaction(&[], u64::MAX).is_some());
+    assert!(
+        again.propose_compaction(&[], 1).is_none()
+            && again.propose_compaction(&[], u64::MAX).is_some()
+    );
 }
 
 /// The disk refuses the first of two writes with the same term, and takes the second.
@@ -315,14 +333,20 @@ fn index_entry_is_written_after_earlier_write_of_same_term_fails() {
         };
         cluster.request(
             0,
-            BucketChange::CreateIndex(index).for_bucket("merged").with_timeout(5_000),
+            BucketChange::CreateIndex(index)
+                .for_bucket("merged")
+                .with_timeout(5_000),
             5_000,
         );
         cluster.wait(5_000);
         cluster.world.processes[1].disk.set_slow(true);
         cluster.world.processes[1].disk.set_full(true);
         for op in [1, 2] {
-            cluster.request(0, Request::Put(write_request(UpdateKind::Set, op, false)), 5_000);
+            cluster.request(
+                0,
+                Request::Put(write_request(UpdateKind::Set, op, false)),
+                5_000,
+            );
         }
         cluster.wait(step * step);
         cluster.world.processes[1].disk.set_full(false);

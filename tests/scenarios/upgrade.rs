@@ -24,7 +24,11 @@ fn unfinalized_cluster(seed: u64) -> TestCluster {
 }
 
 fn start_finalize(cluster: &mut TestCluster, node: usize) -> u64 {
-    cluster.start_admin(node, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000)
+    cluster.start_admin(
+        node,
+        MaintenanceRequest::Finalize.with_timeout(1_000),
+        1_000,
+    )
 }
 
 fn finalize_result(cluster: &mut TestCluster, serial: u64) -> Result<(), ErrorBody> {

@@ -29,7 +29,11 @@ fn put_and_count_zones(cluster: &mut TestCluster, coordinator: usize) -> usize {
     let op = cluster.prepare_write(KEY, false, None, Condition::None);
     let serial = cluster.start_write(coordinator, op);
     cluster.await_result(serial);
-    let received = &cluster.world.outcomes.as_ref().expect("responses are recorded")[&serial];
+    let received = &cluster
+        .world
+        .outcomes
+        .as_ref()
+        .expect("responses are recorded")[&serial];
     let CallOutcome::Response(response, _) = received else {
         panic!("the write got no response");
     };
@@ -52,7 +56,10 @@ fn hint_is_stored_in_zone_of_its_owner() {
         let down = owners[position];
         cluster.world.crash(down, None);
         cluster.wait(5_000);
-        assert_eq!(put_and_count_zones(&mut cluster, owners[(position + 1) % 3]), 2);
+        assert_eq!(
+            put_and_count_zones(&mut cluster, owners[(position + 1) % 3]),
+            2
+        );
         cluster.wait(500);
         assert_eq!(cluster.world.hints_of(zone_peer(down), KEY).count(), 1);
     }

@@ -167,7 +167,11 @@ fn long_paused_node_suspects_no_healthy_peers() {
     world.run(Duration::from_secs(10));
     world.pause(4);
     world.run(Duration::from_secs(40));
-    assert_eq!(world.down_observer_count(4), 19, "it is gone as far as they can tell");
+    assert_eq!(
+        world.down_observer_count(4),
+        19,
+        "it is gone as far as they can tell"
+    );
     world.resume(4);
     world.run(Duration::from_secs(30));
     let others: BTreeMap<usize, usize> = (0..20)

@@ -1,9 +1,9 @@
 //! Tests of whole runs, of the exhaustive search, and of the failure detector at scale.
 
+mod exhaustive_search;
 mod gossip;
 mod mutants;
 mod ring_changes;
-mod exhaustive_search;
 
 use quorate_sim::{
     Options,

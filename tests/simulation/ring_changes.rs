@@ -102,7 +102,9 @@ fn hundred_node_ring_stabilizes_after_changes() {
             "{percent} % lost: founded together, {} ms from the start of all",
             cluster.world.now / MS
         );
-        let some: Vec<_> = (0..10).map(|node| (NodeChange::Weight, 10 * node)).collect();
+        let some: Vec<_> = (0..10)
+            .map(|node| (NodeChange::Weight, 10 * node))
+            .collect();
         for (what, changes) in [
             ("one weight", &some[..1]),
             ("nine weights", &some[1..]),
@@ -111,7 +113,9 @@ fn hundred_node_ring_stabilizes_after_changes() {
         ] {
             let digest = cluster.stage(0, changes);
             let (stable, reported) = time_until_stable(&mut cluster, &digest);
-            eprintln!("{percent} % lost: {what}, stable after {stable} ms, told after {reported} ms");
+            eprintln!(
+                "{percent} % lost: {what}, stable after {stable} ms, told after {reported} ms"
+            );
         }
     }
 }

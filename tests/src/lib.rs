@@ -13,12 +13,12 @@
 
 pub mod clients;
 pub mod faults;
+pub mod model_check;
 pub mod mutation;
 pub mod options;
 pub mod oracle;
 pub mod process;
 pub mod run;
-pub mod model_check;
 pub mod test_cluster;
 pub mod world;
 

@@ -14,6 +14,7 @@ use std::{
 
 use clap::{Parser, Subcommand};
 use quorate_sim::{
+    model_check,
     mutation::{
         MutationError,
         runner::{MutationOptions, run_mutants, write_mutated_copy},
@@ -25,7 +26,6 @@ use quorate_sim::{
         shrink,
         soak::{SoakOptions, Summary, hashes, soak},
     },
-    model_check,
     test_cluster::{TestCluster, scale::IdleCost},
 };
 

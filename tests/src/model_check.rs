@@ -15,19 +15,19 @@
 //! with all rules none. The rules are left out here, by composing the product's predicates: the product has
 //! no switch for that.
 
+mod cluster_model;
 mod explore;
 pub mod gc;
-mod version_set_pool;
 mod parameters;
 pub mod ring_change;
-mod cluster_model;
+mod version_set_pool;
 
 use std::{fmt, thread};
 
 use quorate_core::model::versions::NewActorRule;
 
 pub use explore::{Counterexample, SearchReport};
-pub use parameters::{ModelStep, FaultFamily, TimestampChoice};
+pub use parameters::{FaultFamily, ModelStep, TimestampChoice};
 
 /// The results of one search, which may cover several families of faults.
 #[derive(Debug)]
@@ -40,7 +40,9 @@ impl Reports {
     /// Returns the first lost write.
     #[must_use]
     pub fn lost_write(&self) -> Option<&Counterexample> {
-        self.families.iter().find_map(|report| report.lost_write.as_ref())
+        self.families
+            .iter()
+            .find_map(|report| report.lost_write.as_ref())
     }
 
     /// Returns the first broken promise of any kind.
@@ -71,10 +73,15 @@ pub fn dot_allocation(depth: usize, rules_off: &[NewActorRule]) -> Reports {
     let families = if rules_off.is_empty() {
         FaultFamily::FAMILIES.to_vec()
     } else {
-        rules_off.iter().copied().map(FaultFamily::requiring_rule).collect()
+        rules_off
+            .iter()
+            .copied()
+            .map(FaultFamily::requiring_rule)
+            .collect()
     };
     let families = thread::scope(|scope| {
-        let begin = |faults: FaultFamily| scope.spawn(move || explore_family(faults, depth, rules_off));
+        let begin =
+            |faults: FaultFamily| scope.spawn(move || explore_family(faults, depth, rules_off));
         let running: Vec<_> = families.into_iter().map(begin).collect();
         let end = |search: thread::ScopedJoinHandle<'_, SearchReport>| search.join();
         let ended = running.into_iter().map(end);

@@ -6,9 +6,9 @@
 
 pub mod detector;
 pub mod mutant;
-pub mod scratch;
-pub mod runner;
 mod results_table;
+pub mod runner;
+pub mod scratch;
 
 /// Why mutation testing could not run.
 #[derive(Debug, thiserror::Error)]

@@ -9,8 +9,8 @@ pub(crate) mod data;
 mod directory_faults;
 mod faults;
 mod features;
-pub mod sites;
 mod rare_situations;
+pub mod sites;
 mod swarm;
 
 use std::time::Duration;

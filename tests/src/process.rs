@@ -14,16 +14,16 @@ use quorate_core::{
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
     storage::{
-        Command, Completion, Table, IoId,
+        Command, Completion, IoId, Table,
         identity::{self, META_IDENTITY_KEY, incarnation_table::META_INCARNATIONS_KEY},
     },
 };
 use quorate_gossip::Config as GossipConfig;
-use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
+use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
 
 use crate::{
     clients::workload::Attempt,
-    options::{Options, AntiEntropyOptions},
+    options::{AntiEntropyOptions, Options},
     oracle::resource_limits::QueueGauge,
     world::{clock::Clock, disk::Disk, key_layout, rng::Rng},
 };
@@ -166,10 +166,13 @@ impl Process {
         self.disk.commit_now(Command::Write { io_id, writes });
         // A node whose disk has no cluster configuration yet uses the initial one, which already has the
         // run's buckets.
-        let initial =
-            |key| (key == META_CONFIG_KEY).then(|| key_layout::initial_config(ring, run).to_bytes().into());
-        let read =
-            |key| Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| initial(key)));
+        let initial = |key| {
+            (key == META_CONFIG_KEY)
+                .then(|| key_layout::initial_config(ring, run).to_bytes().into())
+        };
+        let read = |key| {
+            Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| initial(key)))
+        };
         let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
         let options = NodeOptions {
             me: self.id,
@@ -213,7 +216,9 @@ impl Process {
         self.planned_crash = None;
         self.backlog.clear();
         self.disk.crash();
-        std::mem::take(&mut self.open_requests).into_values().collect()
+        std::mem::take(&mut self.open_requests)
+            .into_values()
+            .collect()
     }
 
     /// Tells the node whether its disk is nearly full, as the real server does periodically.

@@ -5,13 +5,13 @@
 //! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
 //! and the last oracles check the final state.
 
+pub mod disabled_faults;
 mod final_writes;
 pub(crate) mod maintenance;
 pub mod replay;
 mod salvage;
 pub mod shrink;
 pub mod soak;
-pub mod disabled_faults;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +25,8 @@ use crate::{
     clients::history::{OpIndex, index_of},
     options::Options,
     oracle::{
-        Violation, CheckResult, ExemptionCounts, resource_limits, convergence, durability, expiry, idempotence, last_write_wins,
-        listing, merkle, ring,
+        CheckResult, ExemptionCounts, Violation, convergence, durability, expiry, idempotence,
+        last_write_wins, listing, merkle, resource_limits, ring,
     },
     process::{PlannedCrash, Process},
     world::{Event, World, rng::Rng},
@@ -219,7 +219,8 @@ impl World {
         for node in 0..self.processes.len() {
             // The final reads skip some strong keys, and do not reach a key's former owners. So wait until
             // the node's own audit of its Merkle tree has found such damage.
-            while (self.strong.corrupt_nodes.contains(&node) || self.has_corruption_as_former_owner(node))
+            while (self.strong.corrupt_nodes.contains(&node)
+                || self.has_corruption_as_former_owner(node))
                 && merkle::check_against_store(&self.processes[node], self.now).is_err()
                 && self.violation.is_none()
                 && self.now < limit
@@ -247,7 +248,10 @@ impl World {
         let limit = self.now + 3 * EXPIRY_TIME_MAX;
         self.run_until(self.now + EXPIRY_TIME_MAX);
         // With small limits, nodes remove expired values one at a time, which takes longer.
-        while self.check_expired_removed(over_ms).is_err() && self.now < limit && self.violation.is_none() {
+        while self.check_expired_removed(over_ms).is_err()
+            && self.now < limit
+            && self.violation.is_none()
+        {
             self.run_until(self.now + 5 * SECOND);
         }
         self.check_expired_removed(over_ms)
@@ -259,7 +263,14 @@ impl World {
                 if let Some(record) = self.record(node, key) {
                     let name = &self.processes[node].name;
                     let version_set = &record.version_set;
-                    expiry::check_expired_removed(&self.history, name, key, version_set, over_ms, self.now)?;
+                    expiry::check_expired_removed(
+                        &self.history,
+                        name,
+                        key,
+                        version_set,
+                        over_ms,
+                        self.now,
+                    )?;
                 }
             }
         }
@@ -406,8 +417,10 @@ impl World {
                 if bytes.all(|bytes| Some(bytes) == first) {
                     return None;
                 }
-                let states: Vec<String> =
-                    owners.iter().map(|&node| self.describe_record(node, key)).collect();
+                let states: Vec<String> = owners
+                    .iter()
+                    .map(|&node| self.describe_record(node, key))
+                    .collect();
                 let same = states.windows(2).all(|pair| pair[0] == pair[1]);
                 (!same).then(|| (key, states.join(" | ")))
             })
@@ -458,7 +471,11 @@ impl World {
             let stray = (0..self.processes.len())
                 .find(|node| !owners.contains(node) && self.record_bytes(*node, key).is_some());
             if let Some(node) = stray {
-                return Err(ring::stray_record(&self.processes[node].name, key, self.now));
+                return Err(ring::stray_record(
+                    &self.processes[node].name,
+                    key,
+                    self.now,
+                ));
             }
         }
         self.check_chunks()?;
@@ -480,10 +497,7 @@ impl World {
             dropped.extend(self.covered_tombstones(key, record.version_set.version_vector()));
         }
         let live_ops = live.values().flatten().chain(&dropped);
-        let all: Vec<OpIndex> = live_ops
-            .chain(&self.history.purged_ops)
-            .copied()
-            .collect();
+        let all: Vec<OpIndex> = live_ops.chain(&self.history.purged_ops).copied().collect();
         if self.options.lww {
             let stored = |key| {
                 let owner = self.layout.owners[index_of(key)][0];

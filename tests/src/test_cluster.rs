@@ -6,7 +6,7 @@
 pub mod admin;
 pub mod scale;
 
-use quorate_core::effect::event::{Event, CoveragePoint};
+use quorate_core::effect::event::{CoveragePoint, Event};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
@@ -137,7 +137,12 @@ impl TestCluster {
     }
 
     /// Puts a value. Returns the operation and its answer.
-    pub fn put(&mut self, node: usize, key: u32, seen: Option<ReadContext>) -> (OpIndex, RequestResult) {
+    pub fn put(
+        &mut self,
+        node: usize,
+        key: u32,
+        seen: Option<ReadContext>,
+    ) -> (OpIndex, RequestResult) {
         let op = self.prepare_write(key, false, seen, Condition::None);
         (op, self.send(node, op))
     }
@@ -223,7 +228,13 @@ impl TestCluster {
     }
 
     /// Reads a key with the context that the reader has seen.
-    pub fn get_in_session(&mut self, node: usize, key: u32, r: u8, seen: &ReadContext) -> RequestResult {
+    pub fn get_in_session(
+        &mut self,
+        node: usize,
+        key: u32,
+        r: u8,
+        seen: &ReadContext,
+    ) -> RequestResult {
         let world = &mut self.world;
         let read = world.read_oracle.begin_read(key, r, world.now);
         let attempt = world.workload.get(0, read, Some(r));
@@ -248,7 +259,11 @@ impl TestCluster {
     pub fn await_result(&mut self, serial: u64) -> RequestResult {
         loop {
             self.check();
-            let outcome = self.world.outcomes.as_ref().and_then(|outcomes| outcomes.get(&serial));
+            let outcome = self
+                .world
+                .outcomes
+                .as_ref()
+                .and_then(|outcomes| outcomes.get(&serial));
             let Some(outcome) = outcome else {
                 self.world.step();
                 continue;

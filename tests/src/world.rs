@@ -24,7 +24,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     effect::{api::Output, event::Event as NodeEvent},
-    message::{TrafficClass, Message, Principal, Role},
+    message::{Message, Principal, Role, TrafficClass},
     model::gc_epoch::GcEpoch,
     node::Node,
 };
@@ -36,24 +36,24 @@ pub use self::event::{Event, FaultEnd, Payload};
 use crate::{
     clients::{
         bucket_changes::BucketChangeClient,
+        bulk_loads::BulkLoadClients,
         convergence::ConvergenceClient,
         counters::CounterClients,
         documents::DocumentClients,
-        feeds::Consumers,
-        history::{History, ReadContext},
         expiring_keys::ExpiryClients,
+        feeds::Consumers,
+        fencing_tokens::TokenClients,
+        history::{History, ReadContext},
         operator::Operator,
-        quorum_overlap::OverlapClient,
-        write_batches::BatchWriters,
         queries::QueryClients,
+        quorum_overlap::OverlapClient,
         redis::RedisQueues,
         restores::RestoreClient,
         revocations::Revocations,
         strong::StrongClients,
-        bulk_loads::BulkLoadClients,
-        fencing_tokens::TokenClients,
         upgrade::Upgrade,
         workload::{Attempt, Call, CallOutcome, Workload},
+        write_batches::BatchWriters,
     },
     faults::{
         nemesis::{Corruption, Nemesis},
@@ -62,7 +62,7 @@ use crate::{
     options::Options,
     oracle::sites::SiteOracle,
     oracle::{
-        Violation, resource_limits,
+        Violation,
         causality::CausalityOracle,
         corruption::CorruptionLog,
         health::Health,
@@ -73,11 +73,12 @@ use crate::{
             hints::{FallbackTracker, HintCounts},
             process::Observer,
         },
-        ring::RingHistory,
         read_consistency::ReadOracle,
+        resource_limits,
+        ring::RingHistory,
         timestamps::TimestampOracle,
     },
-    process::{Input, PlannedCrash, Process, OpenRequest},
+    process::{Input, OpenRequest, PlannedCrash, Process},
     run::maintenance::DrainOperator,
     world::{
         batches::Batches,
@@ -312,7 +313,10 @@ impl World {
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
-            site_oracle: SiteOracle::new(&options, &key_layout::initial_config(&layout.ring(), &options)),
+            site_oracle: SiteOracle::new(
+                &options,
+                &key_layout::initial_config(&layout.ring(), &options),
+            ),
             health: Health::new(count),
             disk_space_rng: Rng::new(options.seed, 0x0e35),
             has_large_siblings: false,
@@ -336,7 +340,10 @@ impl World {
         self.trace.log(0, format_args!("{:?}", self.options));
         if self.options.bucket_interval.is_some() {
             // Clients may also change the buckets with which the cluster is founded.
-            let result = self.bucket_changes.oracle.record_config(self.rings.newest(), 0);
+            let result = self
+                .bucket_changes
+                .oracle
+                .record_config(self.rings.newest(), 0);
             self.record_check(result);
         }
         for node in 0..self.processes.len() {
@@ -380,7 +387,9 @@ impl World {
             }
             Event::DiskCommit(node, boot) => self.commit(node, boot),
             Event::DiskRead(node, boot, command) => self.read(node, boot, *command),
-            Event::DiskCompletions(node, boot, completions) => self.deliver_completions(node, boot, completions),
+            Event::DiskCompletions(node, boot, completions) => {
+                self.deliver_completions(node, boot, completions)
+            }
             Event::Operation => self.step_workload(),
             Event::HedgeWrite(serial) => {
                 if let Some(attempt) = self.workload.hedge_write(serial, &mut self.history) {
@@ -423,7 +432,8 @@ impl World {
             Event::FaultEnd(fault_end) => self.end_fault(fault_end),
             Event::CheckInvariants => {
                 self.check_invariants();
-                self.queue.push(self.now + CHECK_INTERVAL, Event::CheckInvariants);
+                self.queue
+                    .push(self.now + CHECK_INTERVAL, Event::CheckInvariants);
             }
         }
     }
@@ -446,14 +456,17 @@ impl World {
 
     fn deliver_request(&mut self, attempt: Box<Attempt>) {
         let target = attempt.target;
-        self.trace.hash_event(self.now, target as u64, attempt.serial);
+        self.trace
+            .hash_event(self.now, target as u64, attempt.serial);
         let process = &mut self.processes[target];
         if process.machine.is_none() {
             // The connection is refused, so the client knows that nothing has happened.
             self.record_connection_refused(&attempt);
             let outcome = CallOutcome::ConnectionRefused;
-            self.queue
-                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(attempt.serial, outcome));
+            self.queue.push(
+                self.now + CONNECTION_ERROR_DELAY,
+                Event::ClientOutcome(attempt.serial, outcome),
+            );
             return;
         }
         self.handle_input(target, Input::Request(attempt));
@@ -539,9 +552,9 @@ impl World {
     /// Sends an operator's request to the node with this index. Returns its serial number.
     pub(crate) fn send_admin_to(&mut self, target: usize, request: Request) -> u64 {
         let client = self.options.workload.clients;
-        let attempt =
-            self.workload
-                .attempt(client, target, OPERATOR_TIMEOUT, Call::Admin, request);
+        let attempt = self
+            .workload
+            .attempt(client, target, OPERATOR_TIMEOUT, Call::Admin, request);
         let serial = attempt.serial;
         self.send_request(attempt);
         serial
@@ -602,8 +615,10 @@ impl World {
         }
         self.plan_cancel(&attempt);
         let timeout_at = self.now + self.workload.client_timeout();
-        self.queue
-            .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
+        self.queue.push(
+            timeout_at,
+            Event::ClientOutcome(attempt.serial, CallOutcome::Timeout),
+        );
         if let Some(at) = arrival {
             let mut attempt = Box::new(attempt);
             if self.options.encode_messages {
@@ -614,7 +629,12 @@ impl World {
     }
 
     /// Sends an answer back to its client.
-    pub(crate) fn send_response(&mut self, serial: u64, response: Response, seen: Option<ReadContext>) {
+    pub(crate) fn send_response(
+        &mut self,
+        serial: u64,
+        response: Response,
+        seen: Option<ReadContext>,
+    ) {
         let response = if self.options.encode_messages {
             codec::reencode_response(&response)
         } else {
@@ -671,7 +691,9 @@ impl World {
                 let principal = &self.principals[attempt.client];
                 let request = attempt.request.clone();
                 let deadline = self.now + attempt.timeout;
-                process.open_requests.insert(id, OpenRequest { attempt, deadline });
+                process
+                    .open_requests
+                    .insert(id, OpenRequest { attempt, deadline });
                 machine.handle_request(
                     moment,
                     quorate_core::effect::api::RequestId(id),
@@ -681,7 +703,8 @@ impl World {
             }
             Input::Message(from, message) => machine.handle_message(moment, from, *message),
             Input::Completion(completion) => {
-                self.trace.hash_event(self.now, node as u64, completion.io_id().0);
+                self.trace
+                    .hash_event(self.now, node as u64, completion.io_id().0);
                 machine.handle_completion(moment, completion);
             }
             Input::Timeout => machine.handle_timeout(moment),
@@ -709,7 +732,9 @@ impl World {
                 continue;
             };
             match output {
-                Output::Send { to, class, message } => self.check_and_send(node, &machine, to, class, message),
+                Output::Send { to, class, message } => {
+                    self.check_and_send(node, &machine, to, class, message)
+                }
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
                 Output::Store(command) => self.store(node, command),
                 Output::Connect(member) => {
@@ -744,7 +769,9 @@ impl World {
         if stops {
             let duration = match process.planned_crash {
                 Some(PlannedCrash::OnStoreFailure(duration)) => duration,
-                Some(PlannedCrash::AfterInputs(..) | PlannedCrash::OnCommit(_)) | None => RESTART_DELAY,
+                Some(PlannedCrash::AfterInputs(..) | PlannedCrash::OnCommit(_)) | None => {
+                    RESTART_DELAY
+                }
             };
             self.crash(node, Some(duration));
         }
@@ -783,7 +810,8 @@ impl World {
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.
                 let newest = self.rings.newest().epoch;
-                let serves = machine.view().is_authoritative() || machine.view().is_accepted_by_site_only();
+                let serves =
+                    machine.view().is_authoritative() || machine.view().is_accepted_by_site_only();
                 if serves && machine.view().config().epoch == newest {
                     self.check_availability(node, &waiting, &response);
                     self.check_feed_rejection(node, &waiting, &response);
@@ -815,7 +843,11 @@ fn processes(names: &[String], options: &Options) -> Vec<Process> {
         .map(|(node, name)| {
             let drift = rng.below(500);
             let skew = skew(&mut rng, options);
-            let skew = if options.may_skew_clock(node) { skew } else { 0 };
+            let skew = if options.may_skew_clock(node) {
+                skew
+            } else {
+                0
+            };
             let offset = skew + options.wall_shift_ms;
             let clock = Clock::new(drift, offset);
             let disk = Disk::new(options.disk.clone(), Rng::new(rng.next_u64(), 1));

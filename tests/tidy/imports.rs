@@ -113,7 +113,10 @@ fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<M
     let paths = text
         .split(ends)
         .filter(|word| word.starts_with("crate::") && !word.ends_with(':'));
-    for path in uses.chain(paths).flat_map(|tree| flatten_use_tree(&[], tree)) {
+    for path in uses
+        .chain(paths)
+        .flat_map(|tree| flatten_use_tree(&[], tree))
+    {
         let mut target: Module = match path.first().map(String::as_str) {
             Some("crate") => path[1..].to_vec(),
             Some("self") => [module, &path[1..]].concat(),

@@ -96,7 +96,8 @@ fn markdown_links_and_anchors_resolve() {
         let wrong = lines.iter().flat_map(|line| {
             let targets = targets(line).into_iter();
             let wrong = targets.filter_map(|target| link_error(&document, target));
-            let unknown = reference_names(line).filter(|name| !text.contains(&format!("\n[{name}]: ")));
+            let unknown =
+                reference_names(line).filter(|name| !text.contains(&format!("\n[{name}]: ")));
             wrong.chain(unknown.map(|name| format!("nothing defines [{name}]")))
         });
         problems.extend(wrong.map(|wrong| format!("{}: {wrong}", document.display())));

@@ -55,7 +55,10 @@ fn retired_words_are_found_in_identifiers_and_across_lines() {
     for text in ["KeeperThread", "PARCELS_MAX", "/// a write\n/// generation"] {
         assert_eq!(find_retired_words("", text).len(), 1, "{text}");
     }
-    assert_no_problems(&find_retired_words("", "a range of operations is recommended"));
+    assert_no_problems(&find_retired_words(
+        "",
+        "a range of operations is recommended",
+    ));
 }
 
 #[test]

@@ -41,7 +41,9 @@ impl Etcd {
                 let message = format!("no connection to etcd at {address}: {error}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
-            let mut client = Client::connect([address], None).await.map_err(connect_error)?;
+            let mut client = Client::connect([address], None)
+                .await
+                .map_err(connect_error)?;
             // The crate connects lazily. A read shows that the member is there, and has a leader.
             client.get("probe", None).await.map_err(connect_error)?;
             connections.push(client);

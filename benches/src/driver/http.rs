@@ -195,7 +195,10 @@ mod tests {
             assert!(HttpResponse::parse(&bytes[..length]).unwrap().is_none());
         }
         let response = HttpResponse::parse(&bytes).unwrap().unwrap();
-        assert_eq!((response.status, response.context.as_deref()), (300, Some("c")));
+        assert_eq!(
+            (response.status, response.context.as_deref()),
+            (300, Some("c"))
+        );
         assert_eq!(response.siblings().unwrap(), [&b"a"[..], b"\xff"]);
     }
 }

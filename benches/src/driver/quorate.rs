@@ -129,7 +129,11 @@ impl Driver for Quorate {
         let (key, sort) = self.key_and_sort_key(key);
         let put = if self.uses_patches {
             // Only a record that was never written has no context. A patch does not send it.
-            let others = if context.is_none() { DOCUMENT_FIELDS - 1 } else { 0 };
+            let others = if context.is_none() {
+                DOCUMENT_FIELDS - 1
+            } else {
+                0
+            };
             self.client
                 .patch(&*self.bucket, key, to_patch(&value, others))
         } else if context.is_some() {

@@ -52,7 +52,11 @@ impl Redis {
     async fn open(&self) -> Result<TcpConnection, ErrorBody> {
         let mut connection = self.pool.open().await?;
         if let Some(password) = &self.password {
-            let [_ok] = call(&mut connection, &encode_command(&[b"AUTH", password.as_bytes()])).await?;
+            let [_ok] = call(
+                &mut connection,
+                &encode_command(&[b"AUTH", password.as_bytes()]),
+            )
+            .await?;
         }
         Ok(connection)
     }
@@ -72,7 +76,8 @@ impl Driver for Redis {
 
     async fn read(&self, key: &str) -> Result<ReadValues<()>, ErrorBody> {
         let mut connection = self.connection().await?;
-        let values = match call(&mut connection, &encode_command(&[b"GET", key.as_bytes()])).await? {
+        let values = match call(&mut connection, &encode_command(&[b"GET", key.as_bytes()])).await?
+        {
             [RespReply::Text(value)] => vec![value],
             [RespReply::Nil] => Vec::new(),
             [other] => {

@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 
 use super::plot::{self, StalenessCurve};
 use crate::{
-    html, system_stats,
+    html,
     options::QuorumsOptions,
     report::{self, FaultEvent},
     stats::{OpKind, OpStats, micros},
+    system_stats,
     terminal::table,
     units,
 };
@@ -96,7 +97,8 @@ impl<'a> QuorumResults<'a> {
         }
         match probe.read {
             Some(Ok(read)) => {
-                row.stats.record_success(OpKind::Get, read.latency, read.latency);
+                row.stats
+                    .record_success(OpKind::Get, read.latency, read.latency);
                 let range = AGES_MS.partition_point(|ms| Duration::from_millis(*ms) <= read.age);
                 let (stale, reads) = &mut row.by_age[range - 1];
                 *reads += 1;

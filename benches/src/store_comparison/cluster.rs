@@ -22,9 +22,9 @@ use super::contender::Contender;
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{Driver as _, Servers, TargetStore, redis::Redis},
+    options::{PeersOptions, StoreProduct},
     runner::{internal_error, no_etcd_driver},
     system_stats,
-    options::{PeersOptions, StoreProduct},
     terminal::print_note,
 };
 
@@ -394,10 +394,14 @@ fn run_command(command: &mut Command) -> Result<String, ErrorBody> {
     let program = command.get_program().display().to_string();
     // In a process group of its own, the command is safe from Ctrl-C, and so never ends half done.
     let output = command.process_group(0).output();
-    let output = output.map_err(|error| internal_error(format!("`{program}` cannot be run: {error}")))?;
+    let output =
+        output.map_err(|error| internal_error(format!("`{program}` cannot be run: {error}")))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(internal_error(format!("`{program}` failed: {}", stderr.trim())));
+        return Err(internal_error(format!(
+            "`{program}` failed: {}",
+            stderr.trim()
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

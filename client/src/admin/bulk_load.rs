@@ -9,8 +9,8 @@ use quorate_wire::{
 
 use super::Admin;
 use crate::{
-    bucket::Bucket,
     attempts::{Idempotency, unexpected_response},
+    bucket::Bucket,
     client::Client,
     error::{Error, Result},
     ops::millis_ceil,
@@ -57,7 +57,9 @@ impl Admin {
             lease_ms: u32::try_from(millis_ceil(lease)).unwrap_or(u32::MAX),
         };
         // A second attempt that overtook the first would lose its ticket to it.
-        let info = self.change_bulk_load(bucket, begin, Idempotency::AtMostOnce).await?;
+        let info = self
+            .change_bulk_load(bucket, begin, Idempotency::AtMostOnce)
+            .await?;
         let bulk_load = info.open_load().cloned();
         bulk_load.ok_or_else(|| {
             ErrorBody::new(
@@ -82,16 +84,25 @@ impl Admin {
     /// The replaced contents are kept. Older ones are deleted, unless they may have late writes.
     pub async fn swap(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
         for index in self.bucket(&bulk_load.contents).await?.indexes {
-            self.wait_for_index(&bulk_load.contents, &index.name).await?;
+            self.wait_for_index(&bulk_load.contents, &index.name)
+                .await?;
         }
-        self.change_bulk_load(bucket, BulkLoadChange::Swap(bulk_load.ticket), Idempotency::Idempotent)
-            .await
+        self.change_bulk_load(
+            bucket,
+            BulkLoadChange::Swap(bulk_load.ticket),
+            Idempotency::Idempotent,
+        )
+        .await
     }
 
     /// Ends a load, and deletes its contents. The bucket takes writes again.
     pub async fn cancel_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
-        self.change_bulk_load(bucket, BulkLoadChange::Cancel(bulk_load.ticket), Idempotency::AtMostOnce)
-            .await
+        self.change_bulk_load(
+            bucket,
+            BulkLoadChange::Cancel(bulk_load.ticket),
+            Idempotency::AtMostOnce,
+        )
+        .await
     }
 
     /// Lets a bucket serve the kept contents `to`, or else those from before the last swap. The replaced
@@ -107,8 +118,12 @@ impl Admin {
 
     /// Deletes kept contents of a bucket for good, with any late writes.
     pub async fn free_contents(&self, bucket: &str, generation: &str) -> Result<BucketInfo> {
-        self.change_bulk_load(bucket, BulkLoadChange::Free(generation.to_owned()), Idempotency::AtMostOnce)
-            .await
+        self.change_bulk_load(
+            bucket,
+            BulkLoadChange::Free(generation.to_owned()),
+            Idempotency::AtMostOnce,
+        )
+        .await
     }
 
     async fn change_bulk_load(

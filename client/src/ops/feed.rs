@@ -149,7 +149,11 @@ impl Feed {
         let change = |item: QueryItem| Change {
             key: item.key,
             sort: item.sort,
-            siblings: item.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            siblings: item
+                .siblings
+                .into_iter()
+                .filter_map(Sibling::from_version)
+                .collect(),
             context: (!item.context.is_empty()).then(|| Context::from_bytes(item.context)),
             version: item.version,
         };

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_wire::{Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, WatchedRead};
+use quorate_wire::{
+    Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, WatchedRead,
+};
 use serde::de::DeserializeOwned;
 
 use super::{OpScope, long_poll::until_changed};
@@ -36,7 +38,11 @@ pub struct Got {
 impl Got {
     fn from_reply(reply: GetReply) -> Self {
         Self {
-            siblings: reply.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            siblings: reply
+                .siblings
+                .into_iter()
+                .filter_map(Sibling::from_version)
+                .collect(),
             context: reply.context.map(Context::from_bytes),
             version: reply.version,
             answered: reply.responded,
@@ -178,7 +184,9 @@ impl Get {
             request.sort.clone(),
         );
         let sent = session.observed_contexts(&name);
-        let seen = sent.iter().map(|observed| observed.context.as_bytes().clone());
+        let seen = sent
+            .iter()
+            .map(|observed| observed.context.as_bytes().clone());
         request.session_contexts = seen.collect();
         let reply = match send_get(scope, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {

@@ -132,7 +132,8 @@ impl Keys {
 
     pub(crate) async fn page_raw(&self) -> Result<KeysReply> {
         let request = Request::Keys(KeysRequest {
-            limit: u32::try_from(self.limit).map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
+            limit: u32::try_from(self.limit)
+                .map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
             ..self.request.clone()
         });
         let scope = &self.scope;

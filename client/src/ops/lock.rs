@@ -21,8 +21,8 @@ use super::{
     write::{Delete, Put, Write},
 };
 use crate::{
-    error::{Error, Result, Retry},
     backpressure::Permit,
+    error::{Error, Result, Retry},
     retry::Backoff,
 };
 
@@ -54,7 +54,10 @@ pub struct LockGuard {
 
 /// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
 /// The `permit` is for the first attempt only, so that a lock without a majority holds up nobody else.
-async fn retry_until_definite<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
+async fn retry_until_definite<Kind>(
+    mut write: Write<Kind>,
+    mut permit: Option<Permit>,
+) -> Result<u64>
 where
     Write<Kind>: Clone,
 {
@@ -156,7 +159,8 @@ impl Lock {
                 Err(error) if error.retry() == Retry::AfterPause => sleep(RETRY_PAUSE).await,
                 bucket => {
                     let bucket = bucket?;
-                    self.scope.client.write_guard = bucket.id.map(quorate_wire::WriteGuard::BucketId);
+                    self.scope.client.write_guard =
+                        bucket.id.map(quorate_wire::WriteGuard::BucketId);
                     return Ok(bucket.mode);
                 }
             }
@@ -219,10 +223,11 @@ impl Lock {
     fn guard(&self, token: u64, sent: Instant) -> LockGuard {
         let (deadline_sender, held_until) = watch::channel(self.lease_deadline(sent));
         let released = CancellationToken::new();
-        let renewer = self.spawn(
-            self.clone()
-                .keep_renewing(token, sent, deadline_sender, released.clone()),
-        );
+        let renewer =
+            self.spawn(
+                self.clone()
+                    .keep_renewing(token, sent, deadline_sender, released.clone()),
+            );
         LockGuard {
             token,
             held_until,

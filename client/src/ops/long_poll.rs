@@ -34,8 +34,10 @@ pub(super) async fn until_changed(
     let began = Instant::now();
     let mut backoff = Backoff::new(scope.client.pool.rng_seed());
     loop {
-        let (wait_ms, timeout) =
-            wait_and_timeout(scope, wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX));
+        let (wait_ms, timeout) = wait_and_timeout(
+            scope,
+            wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX),
+        );
         let request = Request::Wait(Box::new(WaitRequest {
             watched: watched.clone(),
             wait_ms,

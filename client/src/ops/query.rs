@@ -5,8 +5,8 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use quorate_wire::{
-    Conflicts, ErrorCode, QueryItem, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource,
-    WatchedRead,
+    Conflicts, ErrorCode, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource, Request,
+    Response, WatchedRead,
 };
 use serde::de::DeserializeOwned;
 
@@ -225,7 +225,11 @@ impl Query {
 
     fn page_of(&self, reply: QueryReply) -> ItemPage {
         let item = |hit: QueryItem| Item {
-            siblings: hit.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            siblings: hit
+                .siblings
+                .into_iter()
+                .filter_map(Sibling::from_version)
+                .collect(),
             context: Context::from_bytes(hit.context),
             version: hit.version,
             key: match &self.request.source {
@@ -348,7 +352,8 @@ impl Query {
 
     fn next_request(&self) -> QueryRequest {
         QueryRequest {
-            limit: u32::try_from(self.limit).map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
+            limit: u32::try_from(self.limit)
+                .map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
             ..self.request.clone()
         }
     }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::{
+    backpressure::{Permit, Timeout},
     client::Client,
     error::Result,
-    backpressure::{Permit, Timeout},
     session::Session,
 };
 

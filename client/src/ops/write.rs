@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use super::{OpScope, get::Get, millis_ceil};
 use crate::{
     attempts::{Idempotency, unexpected_response},
+    backpressure::Timeout,
     document,
     error::{Error, Result},
     ids::{Context, OpId},
-    backpressure::Timeout,
     sibling::{Conflict, Sibling},
 };
 
@@ -184,7 +184,10 @@ impl Put {
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
     pub fn expires_at(self, moment: SystemTime) -> Self {
         let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
-        self.expiry(None, Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)))
+        self.expiry(
+            None,
+            Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)),
+        )
     }
 
     /// Keeps the value for ever, even if the bucket has a ttl.
@@ -296,7 +299,8 @@ impl<Kind> Write<Kind> {
     }
 
     fn with_condition(mut self, condition: Condition) -> Self {
-        self.has_conflicting_conditions |= ![Condition::None, condition].contains(&self.request.condition);
+        self.has_conflicting_conditions |=
+            ![Condition::None, condition].contains(&self.request.condition);
         self.request.condition = condition;
         self.reads_first = false;
         self
@@ -470,7 +474,10 @@ impl<Kind> Write<Kind> {
     }
 
     async fn read_delete_context(&mut self) -> Result<()> {
-        let read = self.read_before_write().await.map_err(Error::with_delete_advice)?;
+        let read = self
+            .read_before_write()
+            .await
+            .map_err(Error::with_delete_advice)?;
         if read.version.is_some() {
             // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;
@@ -502,7 +509,10 @@ impl<Kind> Write<Kind> {
         };
         let timeout = self.scope.timeout;
         let (op_id, result) = match self.op_id {
-            Some(id) => (id, client.call(request, Idempotency::Idempotent, timeout).await),
+            Some(id) => (
+                id,
+                client.call(request, Idempotency::Idempotent, timeout).await,
+            ),
             None => client.call_with_new_id(request, timeout).await,
         };
         let failed = |body| Error::from_write(body, is_repeatable.then_some(op_id));

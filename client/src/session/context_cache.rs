@@ -57,12 +57,19 @@ impl ContextCache {
         let mut contexts_by_op_id = LruCache::unbounded();
         keys.resize(keys_max);
         contexts_by_op_id.resize(keys_max);
-        Self { keys, contexts_by_op_id }
+        Self {
+            keys,
+            contexts_by_op_id,
+        }
     }
 
     /// Returns the causal context of the first attempt with this operation id. If this is the first
     /// attempt, stores `context` and returns it.
-    pub(crate) fn first_attempt_context(&mut self, id: OpId, context: Option<Context>) -> Option<Context> {
+    pub(crate) fn first_attempt_context(
+        &mut self,
+        id: OpId,
+        context: Option<Context>,
+    ) -> Option<Context> {
         self.contexts_by_op_id.get_or_insert(id, || context).clone()
     }
 
@@ -73,7 +80,9 @@ impl ContextCache {
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
     pub(crate) fn contexts(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
         let state = self.keys.get(name);
-        state.map(|state| state.contexts.clone()).unwrap_or_default()
+        state
+            .map(|state| state.contexts.clone())
+            .unwrap_or_default()
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that were
@@ -118,17 +127,25 @@ impl ContextCache {
     /// may carry.
     pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
         let state = self.keys.peek(name);
-        state.is_none_or(|state| state.contexts.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX)
+        state.is_none_or(|state| {
+            state.contexts.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX
+        })
     }
 
     /// Counts a write to this key as in progress, and returns the causal context to send with it, if any.
-    pub(crate) fn register_write(&mut self, name: &BucketKey) -> Result<Option<Context>, TooManyContexts> {
+    pub(crate) fn register_write(
+        &mut self,
+        name: &BucketKey,
+    ) -> Result<Option<Context>, TooManyContexts> {
         if !self.can_begin_write(name) {
             return Err(TooManyContexts);
         }
         let state = self.touch(name);
         state.writes_in_flight += 1;
-        let read = state.contexts.iter().rfind(|observed| !observed.has_unread_values);
+        let read = state
+            .contexts
+            .iter()
+            .rfind(|observed| !observed.has_unread_values);
         Ok(read.map(|observed| observed.context.clone()))
     }
 
@@ -143,7 +160,12 @@ impl ContextCache {
     }
 
     /// Records the acknowledgement of a write: the new context replaces the one that was sent.
-    pub(crate) fn record_write(&mut self, name: &BucketKey, sent: Option<&Context>, observed: ObservedContext) {
+    pub(crate) fn record_write(
+        &mut self,
+        name: &BucketKey,
+        sent: Option<&Context>,
+        observed: ObservedContext,
+    ) {
         let old = self.keys.get(name).map(|state| &state.contexts[..]);
         let old = old.unwrap_or_default().iter();
         let replaced: Vec<ObservedContext> = old
@@ -181,14 +203,16 @@ impl ContextCache {
     /// Returns every key with its causal contexts, the most recently used key last.
     pub(crate) fn export(&self) -> Vec<KeyContexts> {
         let keys = self.keys.iter().rev();
-        keys
-            .filter(|(_, state)| !state.contexts.is_empty())
+        keys.filter(|(_, state)| !state.contexts.is_empty())
             .map(|((bucket, key, sort), state)| KeyContexts {
                 bucket: bucket.clone(),
                 key: key.clone(),
                 sort: sort.clone(),
                 on_owners: state.contexts.iter().all(|observed| observed.on_owners),
-                has_unread_values: state.contexts.iter().any(|observed| observed.has_unread_values),
+                has_unread_values: state
+                    .contexts
+                    .iter()
+                    .any(|observed| observed.has_unread_values),
                 contexts: state
                     .contexts
                     .iter()

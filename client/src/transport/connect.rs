@@ -15,9 +15,9 @@ use quinn::{ClientConfig, Connection, Endpoint, TokioRuntime};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use super::{
+    dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind},
     failure::ConnectFailure,
-    dns::{DnsFailure, Resolver},
 };
 use crate::tls::SERVER_NAME;
 

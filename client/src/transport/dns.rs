@@ -134,7 +134,9 @@ impl Resolver {
     /// If the lookup fails and no address is remembered.
     pub async fn until_resolved(&self, name: &str) -> Result<(), DnsFailure> {
         let resolution = self.resolve(name).await;
-        let failure = resolution.failure.filter(|_| resolution.addresses.is_empty());
+        let failure = resolution
+            .failure
+            .filter(|_| resolution.addresses.is_empty());
         failure.map_or(Ok(()), Err)
     }
 
@@ -148,8 +150,15 @@ impl Resolver {
         if let Some(entry) = self.entry(name) {
             self.refresh(name, &entry);
             let mut updates = entry.subscribe();
-            drop(timeout(CACHE_FALLBACK_AFTER, updates.wait_for(|cached| !cached.is_pending())).await);
-            let is_usable = |cached: &Resolution| !cached.is_pending() || !cached.addresses.is_empty();
+            drop(
+                timeout(
+                    CACHE_FALLBACK_AFTER,
+                    updates.wait_for(|cached| !cached.is_pending()),
+                )
+                .await,
+            );
+            let is_usable =
+                |cached: &Resolution| !cached.is_pending() || !cached.addresses.is_empty();
             if let Ok(cached) = updates.wait_for(is_usable).await {
                 return cached.clone();
             }
@@ -178,7 +187,11 @@ impl Resolver {
     /// Starts a lookup, unless one is running or has just ended.
     fn refresh(&self, name: &str, entry: &watch::Sender<Resolution>) {
         let is_due = entry.send_if_modified(|cached| {
-            if cached.is_pending() || cached.last_lookup_at.is_some_and(|at| at.elapsed() < LOOKUP_TTL) {
+            if cached.is_pending()
+                || cached
+                    .last_lookup_at
+                    .is_some_and(|at| at.elapsed() < LOOKUP_TTL)
+            {
                 return false;
             }
             cached.failure = Some(DnsFailure::Slow);

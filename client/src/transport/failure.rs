@@ -136,7 +136,9 @@ mod tests {
     #[test]
     fn connect_timeout_error_names_dns_or_network_or_both() {
         let blames = |resolution: &Resolution| {
-            let text = ConnectFailure::NoResponse.with_dns_failure(resolution.clone()).to_string();
+            let text = ConnectFailure::NoResponse
+                .with_dns_failure(resolution.clone())
+                .to_string();
             ["DNS", "UDP"].map(|cause| text.contains(cause))
         };
         let mut resolution = Resolver::system().cached("10.0.0.1:7400");

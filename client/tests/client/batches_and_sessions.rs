@@ -158,7 +158,8 @@ async fn session_sends_observed_contexts_with_requests() {
     let texts: Vec<Vec<&str>> = sent_contexts
         .iter()
         .map(|recorded| {
-            recorded.iter()
+            recorded
+                .iter()
                 .map(|s| std::str::from_utf8(s).unwrap())
                 .collect()
         })

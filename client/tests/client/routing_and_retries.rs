@@ -11,12 +11,12 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{ErrorCode, Outcome, raw};
 use quorate_ring::{Placement, Token};
-use quorate_wire::{FeedReply, QueryItem, KeysReply, QueryReply, Request, Response};
+use quorate_wire::{FeedReply, KeysReply, QueryItem, QueryReply, Request, Response};
 
 use super::{
     LONG_TIMEOUT, SHORT_TIMEOUT, handler, store_handler,
     support::{
-        mock_cluster::{MockCluster, Reaction, MockStore},
+        mock_cluster::{MockCluster, MockStore, Reaction},
         wait_until,
     },
 };

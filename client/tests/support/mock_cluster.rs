@@ -231,7 +231,10 @@ impl MockNode {
                     time_ms: time_ms.clone(),
                     senders: senders.clone(),
                 };
-                tokio::spawn(count_client_close(connection.clone(), closed_connections.clone()));
+                tokio::spawn(count_client_close(
+                    connection.clone(),
+                    closed_connections.clone(),
+                ));
                 tokio::spawn(serve(connection, state));
             }
         });
@@ -295,7 +298,9 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
                     connection.close(1_u32.into(), b"");
                     return None;
                 }
-                Reaction::SendInvalidBytes => queue.send(Bytes::from_static(&[9; 64])).await.ok()?,
+                Reaction::SendInvalidBytes => {
+                    queue.send(Bytes::from_static(&[9; 64])).await.ok()?
+                }
             }
         }
         let chunk = receive.read_chunk(usize::MAX, true).await.ok()??;

@@ -26,7 +26,10 @@ pub const CLUSTER_ID: u128 = 0xabcd;
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_mins(1);
     while !condition().await {
-        assert!(Instant::now() < deadline, "waited a minute until {description}");
+        assert!(
+            Instant::now() < deadline,
+            "waited a minute until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

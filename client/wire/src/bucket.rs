@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, BulkLoadChange, generation_name, split_generation_name,
+        BulkLoad, BulkLoadChange, BulkLoads, KeptContents, generation_name, split_generation_name,
     },
     version::is_zero,
 };

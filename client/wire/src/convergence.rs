@@ -35,7 +35,12 @@ impl ConvergenceWait {
 
     /// Takes the next report, and returns true if the wait is over. `sent` and `received` are the times of
     /// the request and of its answer, on one monotonic clock. Pause before the next request.
-    pub fn has_converged(&mut self, report: &RepairReport, sent: Duration, received: Duration) -> bool {
+    pub fn has_converged(
+        &mut self,
+        report: &RepairReport,
+        sent: Duration,
+        received: Duration,
+    ) -> bool {
         self.needs_repair = false;
         let is_written_to =
             std::mem::replace(&mut self.last_digest, report.digest) != report.digest;
@@ -97,8 +102,14 @@ mod tests {
     fn convergence_wait_ends_on_equal_roots_or_after_two_repair_rounds() {
         assert_eq!(converges_at(|_, report| report.converged = true), Some(0));
         assert_eq!(converges_at(|_, _| {}), Some(2));
-        assert_eq!(converges_at(|second, report| report.settled = second >= 5), Some(7));
-        assert_eq!(converges_at(|second, report| report.epoch = second.min(5)), Some(7));
+        assert_eq!(
+            converges_at(|second, report| report.settled = second >= 5),
+            Some(7)
+        );
+        assert_eq!(
+            converges_at(|second, report| report.epoch = second.min(5)),
+            Some(7)
+        );
     }
 
     #[test]

@@ -435,7 +435,8 @@ impl FrameReader {
                     return Ok(None);
                 };
                 let taken = front.len().min(HEADER_BYTES - self.header_filled);
-                let target = &mut self.header_buffer[self.header_filled..self.header_filled + taken];
+                let target =
+                    &mut self.header_buffer[self.header_filled..self.header_filled + taken];
                 front.copy_to_slice(target);
                 self.header_filled += taken;
                 self.pop_empty_chunk();
@@ -443,8 +444,9 @@ impl FrameReader {
             let restore = Header::decode(self.header_buffer, RESPONSE_BYTES_MAX)
                 .ok()
                 .filter(|header| self.allows_restores && header.kind == kind::RESTORE);
-            self.header =
-                Some(restore.map_or_else(|| Header::decode(self.header_buffer, self.body_max), Ok)?);
+            self.header = Some(
+                restore.map_or_else(|| Header::decode(self.header_buffer, self.body_max), Ok)?,
+            );
         }
         Ok(self.header)
     }

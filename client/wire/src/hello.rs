@@ -165,14 +165,20 @@ mod tests {
         let mut hello = Hello::new(7, "n1", 3);
         hello.proto_min = PROTOCOL_MAX + 1;
         hello.proto_max = PROTOCOL_MAX + 2;
-        assert!(matches!(hello.negotiate(7), Err(HelloError::Protocol { .. })));
+        assert!(matches!(
+            hello.negotiate(7),
+            Err(HelloError::Protocol { .. })
+        ));
         let reply = HelloReply::new(PROTOCOL_MAX + 1, 7, "n2", 3);
         assert!(matches!(reply.check(7), Err(HelloError::Protocol { .. })));
     }
 
     #[test]
     fn handshake_rejects_other_cluster_on_both_sides() {
-        assert_eq!(Hello::new(7, "n1", 3).negotiate(8), Err(HelloError::Cluster));
+        assert_eq!(
+            Hello::new(7, "n1", 3).negotiate(8),
+            Err(HelloError::Cluster)
+        );
         let reply = HelloReply::new(1, 7, "n2", 3);
         assert_eq!(reply.check(8), Err(HelloError::Cluster));
         assert_eq!(reply.check(7), Ok(()));

@@ -44,12 +44,11 @@ pub mod feed;
 pub mod frame;
 mod health;
 pub mod hello;
+mod job_progress;
 pub mod limit;
 pub mod maintenance;
 pub mod name;
 pub mod op_id;
-mod write_batch;
-mod job_progress;
 pub mod query;
 pub mod request;
 pub mod response;
@@ -57,9 +56,10 @@ mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
+mod string_enum;
 pub mod upgrade;
 pub mod version;
-mod string_enum;
+mod write_batch;
 
 pub use access::{
     AccessChange, AccessReply, AccessRequest, AccessRules, BadCredentialId, CredentialId,
@@ -79,16 +79,15 @@ pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use health::{ConditionKind, NodeCondition};
 pub use hello::{Hello, HelloError, HelloReply, PeerHello};
+pub use job_progress::{JobKind, JobProgress, NodeJob};
 pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
 pub use op_id::{OpIdParts, WriterPool};
-pub use write_batch::{BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest};
-pub use job_progress::{JobKind, JobProgress, NodeJob};
-pub use query::{QueryItem, QueryReply, QueryRequest, QueryRange, QuerySource};
+pub use query::{QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
 pub use request::{
-    Condition, ExplainRequest, GetRequest, KeysRequest, Request, WithTimeout, UpdateKind, WaitRequest,
-    WatchedRead, WriteBasis, WriteGuard, WriteRequest,
+    Condition, ExplainRequest, GetRequest, KeysRequest, Request, UpdateKind, WaitRequest,
+    WatchedRead, WithTimeout, WriteBasis, WriteGuard, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,
@@ -99,5 +98,6 @@ pub use restore::{Restore, RestoredSibling};
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{KeyContexts, SessionToken};
 pub use sites::{BadSites, Sites};
-pub use version::{Conflicts, Version};
 pub use string_enum::UnknownWord;
+pub use version::{Conflicts, Version};
+pub use write_batch::{BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest};

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     activity::{SlowReport, TopReport},
     job_progress::JobProgress,
-    version::Version,
     string_enum::string_enum,
+    version::Version,
 };
 
 /// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.
@@ -247,7 +247,12 @@ impl QuarantineReason {
     /// Returns the reason with this number: the reverse of `as u8`.
     #[must_use]
     pub fn from_code(number: u8) -> Option<Self> {
-        let all = [Self::OutOfRing, Self::RolledBack, Self::LostWrites, Self::BeforeRebuild];
+        let all = [
+            Self::OutOfRing,
+            Self::RolledBack,
+            Self::LostWrites,
+            Self::BeforeRebuild,
+        ];
         all.into_iter().find(|why| *why as u8 == number)
     }
 

@@ -12,13 +12,13 @@ use super::{
     error::ErrorBody,
     feed::FeedReply,
     health::NodeCondition,
+    job_progress::{JobProgress, NodeJob},
     maintenance::MaintenanceReply,
     name::Name,
-    job_progress::{JobProgress, NodeJob},
     query::{QueryItem, QueryReply},
     ring::{RingPlan, RingStatus},
-    version::Version,
     string_enum::string_enum,
+    version::Version,
 };
 
 /// An answer; the variant determines the kind of the frame.

@@ -1,7 +1,8 @@
 //! The bytes of patches, conflicts, restores and guards.
 
 use quorate_wire::{
-    Conflicts, Mode, Request, Restore, RestoredSibling, UpdateKind, Version, WriteGuard, WriteRequest,
+    Conflicts, Mode, Request, Restore, RestoredSibling, UpdateKind, Version, WriteGuard,
+    WriteRequest,
 };
 
 #[test]

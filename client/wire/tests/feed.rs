@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{
-    FeedPart, FeedReply, FeedRequest, QueryItem, GetRequest, Request, Response, WaitRequest,
+    FeedPart, FeedReply, FeedRequest, GetRequest, QueryItem, Request, Response, WaitRequest,
     WatchedRead,
 };
 

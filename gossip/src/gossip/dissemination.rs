@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use quorate_ring::NodeId;
 use rand::RngExt as _;
 
-use super::{Event, Gossip, Output, SYNC_RETRY_PROBES, MemberEntry};
+use super::{Event, Gossip, MemberEntry, Output, SYNC_RETRY_PROBES};
 use crate::{
     member::{MemberState, MemberUpdate},
-    message::{MessageKind, Message, SYNC_UPDATES_MAX, UPDATES_MAX},
+    message::{Message, MessageKind, SYNC_UPDATES_MAX, UPDATES_MAX},
     time::Instant,
 };
 
@@ -32,7 +32,12 @@ impl Gossip {
                 && row.update.incarnation == update.incarnation
                 && now.since(row.last_message_at) < suspicion
         };
-        if update.state == MemberState::Down && self.members.get(&update.node).is_some_and(is_recently_alive) {
+        if update.state == MemberState::Down
+            && self
+                .members
+                .get(&update.node)
+                .is_some_and(is_recently_alive)
+        {
             update.state = MemberState::Suspect;
         }
         self.apply_update(now, update);
@@ -65,7 +70,8 @@ impl Gossip {
                 nodes.remove(&update.node);
             }
         }
-        self.are_neighbours_stale |= (before.state == MemberState::Down) != (update.state == MemberState::Down);
+        self.are_neighbours_stale |=
+            (before.state == MemberState::Down) != (update.state == MemberState::Down);
         self.broadcasts.insert(update.node, 0);
         if (before.state, before.uuid, before.boot) != (update.state, update.uuid, update.boot) {
             row.state_since = now;
@@ -100,7 +106,8 @@ impl Gossip {
         // If we consider the receiver suspect or down, or our row describes its previous process,
         // tell it that first: only the receiver can refute it.
         if let Some(row) = self.members.get(&to)
-            && (row.update.state != MemberState::Up || row.process != (row.update.uuid, row.update.boot))
+            && (row.update.state != MemberState::Up
+                || row.process != (row.update.uuid, row.update.boot))
         {
             updates.push(row.update);
         }
@@ -164,7 +171,13 @@ impl Gossip {
     }
 
     /// Answers a peer's page of the membership table with the rows for which this node knows a newer state.
-    pub(super) fn on_sync_push(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[MemberUpdate]) {
+    pub(super) fn on_sync_push(
+        &mut self,
+        from: NodeId,
+        first: NodeId,
+        last: NodeId,
+        updates: &[MemberUpdate],
+    ) {
         let theirs: BTreeMap<NodeId, &MemberUpdate> = updates.iter().map(|u| (u.node, u)).collect();
         let mut newer_updates = Vec::new();
         if first <= last {

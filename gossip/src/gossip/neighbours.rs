@@ -51,9 +51,14 @@ impl Gossip {
         }
         if self.is_rotation_due() {
             let next = live.iter().find(|node| self.rotating_neighbour < **node);
-            self.rotating_neighbour = *next.or_else(|| live.first()).unwrap_or(&self.rotating_neighbour);
+            self.rotating_neighbour = *next
+                .or_else(|| live.first())
+                .unwrap_or(&self.rotating_neighbour);
         }
-        neighbours.extend(live.contains(&self.rotating_neighbour).then_some(self.rotating_neighbour));
+        neighbours.extend(
+            live.contains(&self.rotating_neighbour)
+                .then_some(self.rotating_neighbour),
+        );
         if neighbours.is_disjoint(&self.remote_site_members) {
             neighbours.extend(self.remote_member_to_measure(&live));
         }
@@ -64,10 +69,14 @@ impl Gossip {
     /// Returns a live member of another site, unless the round trip to one is known. Without that, timeouts
     /// and backoffs are those of a single site.
     fn remote_member_to_measure(&self, live: &[NodeId]) -> Option<NodeId> {
-        let remote = || live.iter().filter(|node| self.remote_site_members.contains(node));
+        let remote = || {
+            live.iter()
+                .filter(|node| self.remote_site_members.contains(node))
+        };
         let is_unknown = remote().all(|node| self.members[node].rtt.round_trip().is_zero());
         // The visitor changes, so a member behind a broken link is not the choice for ever.
-        let next = remote().min_by_key(|node| node.get().wrapping_sub(self.rotating_neighbour.get()));
+        let next =
+            remote().min_by_key(|node| node.get().wrapping_sub(self.rotating_neighbour.get()));
         next.copied().filter(|_| is_unknown)
     }
 
@@ -76,7 +85,10 @@ impl Gossip {
     }
 
     /// Returns the neighbours whose state is `predicate`.
-    pub(super) fn neighbours_in_state(&self, predicate: impl Fn(MemberState) -> bool) -> Vec<NodeId> {
+    pub(super) fn neighbours_in_state(
+        &self,
+        predicate: impl Fn(MemberState) -> bool,
+    ) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = if self.is_full_mesh() {
             self.members.keys().copied().collect()
         } else {

@@ -59,12 +59,22 @@ impl Gossip {
     }
 
     pub(super) fn on_nack(&mut self, sequence: u64) {
-        if let Some(probe) = self.probe.as_mut().filter(|probe| probe.sequence == sequence) {
+        if let Some(probe) = self
+            .probe
+            .as_mut()
+            .filter(|probe| probe.sequence == sequence)
+        {
             probe.missing_nacks = probe.missing_nacks.saturating_sub(1);
         }
     }
 
-    pub(super) fn on_ping_request(&mut self, now: Instant, from: NodeId, sequence: u64, target: NodeId) {
+    pub(super) fn on_ping_request(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        sequence: u64,
+        target: NodeId,
+    ) {
         if !self.members.contains_key(&target) || self.relays.len() >= RELAYS_MAX {
             return;
         }
@@ -120,7 +130,13 @@ impl Gossip {
         // Ping once more directly, since the first ping may have been lost.
         self.send(target, MessageKind::Ping(sequence));
         for helper in helpers {
-            self.send(helper, MessageKind::PingRequest { number: sequence, target });
+            self.send(
+                helper,
+                MessageKind::PingRequest {
+                    number: sequence,
+                    target,
+                },
+            );
         }
     }
 
@@ -166,7 +182,9 @@ impl Gossip {
     }
 
     pub(super) fn expire_suspects(&mut self, now: Instant) {
-        let expired = self.suspect_entries().filter(|row| row.suspicion_deadline <= now);
+        let expired = self
+            .suspect_entries()
+            .filter(|row| row.suspicion_deadline <= now);
         let down: Vec<MemberUpdate> = expired.map(|row| row.update).collect();
         for update in down {
             let state = MemberState::Down;
@@ -204,7 +222,9 @@ impl Gossip {
             self.choose_neighbours();
         }
         let down = self.down.len();
-        let probes_down = self.probe_round.is_multiple_of(self.config.probe_down_every);
+        let probes_down = self
+            .probe_round
+            .is_multiple_of(self.config.probe_down_every);
         if down > 0 && (probes_down || down == self.members.len()) {
             let chosen = self.rng.random_range(0..down);
             return self.down.iter().nth(chosen).copied();
@@ -229,7 +249,10 @@ impl Gossip {
         let mut up = self.neighbours_in_state(|state| state == MemberState::Up);
         up.retain(|node| *node != target);
         // The nack of a distant helper would come too late, and this process would blame itself.
-        if up.iter().any(|node| !self.remote_site_members.contains(node)) {
+        if up
+            .iter()
+            .any(|node| !self.remote_site_members.contains(node))
+        {
             up.retain(|node| !self.remote_site_members.contains(node));
         }
         up.shuffle(&mut self.rng);

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use litemap::LiteMap;
-use quorate_gossip::{Gossip, Instant, Message as GossipMessage, MemberState};
+use quorate_gossip::{Gossip, Instant, MemberState, Message as GossipMessage};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
 
@@ -39,12 +39,11 @@ pub mod access;
 pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
-mod version_floors;
+pub mod double_bootstrap;
 mod health;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
-pub mod double_bootstrap;
 pub(crate) mod majority_cache;
 pub(crate) mod members;
 pub(crate) mod options;
@@ -52,6 +51,7 @@ pub(crate) mod owners;
 pub(crate) mod peer_latency;
 pub mod pending_members;
 pub mod unopenable_store;
+mod version_floors;
 
 /// The fewest members with which a site works alone. In a smaller site, no majority could outvote a node with
 /// a wrong clock or an outdated data directory.
@@ -143,7 +143,14 @@ impl Cluster {
             id: options.cluster_id,
             name: options.cluster_name.clone(),
             context_key: options.context_key.clone(),
-            gossip: Gossip::new(gossip, options.me, process_id, config.members_of_both_rings(), seed, now.mono),
+            gossip: Gossip::new(
+                gossip,
+                options.me,
+                process_id,
+                config.members_of_both_rings(),
+                seed,
+                now.mono,
+            ),
             heartbeats: Heartbeats::new(seed, now.mono),
             access: Arc::new(AccessTable::of_config(&config)?),
             initial_ring,
@@ -200,8 +207,9 @@ impl Cluster {
 
     /// True if the old or the new ring has more than one site, or their sites differ.
     pub(crate) fn has_several_sites(&self) -> bool {
-        let differs =
-            |other: &Arc<Ring>| other.has_several_sites() || other.home_site() != self.ring.home_site();
+        let differs = |other: &Arc<Ring>| {
+            other.has_several_sites() || other.home_site() != self.ring.home_site()
+        };
         self.ring.has_several_sites() || self.second_ring.as_ref().is_some_and(differs)
     }
 
@@ -260,7 +268,8 @@ impl Cluster {
     /// Returns the depth of the Merkle trees. It follows from the configuration, so nodes with the same epoch
     /// agree on it. This visits all members.
     pub(crate) fn tree_depth(&self) -> Depth {
-        let of = |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_depth_thresholds);
+        let of =
+            |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_depth_thresholds);
         of(&self.ring).min(self.second_ring.as_deref().map_or(Depth::MAX, of))
     }
 
@@ -404,7 +413,8 @@ impl Cluster {
 
     /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        node == self.me || (self.gossip.state(node) != Some(MemberState::Down) && !self.is_unadmitted(node))
+        node == self.me
+            || (self.gossip.state(node) != Some(MemberState::Down) && !self.is_unadmitted(node))
     }
 
     pub(crate) fn name(&self, node: NodeId) -> String {
@@ -554,5 +564,8 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 /// Returns the ring that serves reads and, during a ring change, the second ring in which writes
 /// need a quorum.
 pub(crate) fn read_and_second_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
-    (Arc::new(config.read_ring()), config.write_only_ring().map(Arc::new))
+    (
+        Arc::new(config.read_ring()),
+        config.write_only_ring().map(Arc::new),
+    )
 }

@@ -7,7 +7,7 @@ pub(crate) mod gc;
 pub(crate) mod handoff;
 pub(crate) mod hints;
 pub(crate) mod lifecycle;
+pub(crate) mod progress_reports;
 pub(crate) mod rebalance;
 pub(crate) mod record_recovery;
-pub(crate) mod progress_reports;
 pub(crate) mod transfer;

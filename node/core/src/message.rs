@@ -9,9 +9,9 @@
 //! frequent messages go without the names of their fields.
 
 pub mod anti_entropy;
-mod common;
 pub mod batch;
 pub(crate) mod call;
+mod common;
 pub mod feed;
 pub mod fetch;
 pub mod gc;
@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::common::{TrafficClass, Principal, ReplicaState, Role, RpcId, TraceParent, WriteAck};
+pub use self::common::{Principal, ReplicaState, Role, RpcId, TraceParent, TrafficClass, WriteAck};
 use self::{
     anti_entropy::TreeMessage,
     feed::WatchRequest,

@@ -14,14 +14,14 @@
 //! visit the other requests, watchers or buckets. A new configuration and a loss of data do concern them all.
 
 mod completions;
+mod components;
 mod configuration;
-mod ring_changes;
 #[cfg(test)]
 pub(crate) mod fixture;
-mod messages;
-mod components;
 mod internal_queues;
+mod messages;
 mod requests;
+mod ring_changes;
 mod timer;
 pub(crate) mod view;
 
@@ -81,7 +81,9 @@ impl Node {
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
         components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
-            components.directory.resume_quarantine(&mut shared.cx(), why);
+            components
+                .directory
+                .resume_quarantine(&mut shared.cx(), why);
         }
         shared
             .cluster
@@ -141,7 +143,9 @@ impl Node {
         for id in ids {
             self.shared.out.activity.on_cancel(*id);
         }
-        self.components.operations.cancel(&mut self.shared.cx(), ids);
+        self.components
+            .operations
+            .cancel(&mut self.shared.cx(), ids);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -171,7 +175,8 @@ impl Node {
         if self.components.store_failed {
             return;
         }
-        self.components.handle_completion(&mut self.shared, completion);
+        self.components
+            .handle_completion(&mut self.shared, completion);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -233,8 +238,9 @@ impl Node {
     #[must_use]
     pub fn compaction_due(&self) -> Option<u64> {
         let requested = self.components.compaction_requested;
-        (self.components.anti_entropy.has_scrubbed(requested) && !self.components.expiry.is_expiring())
-            .then_some(requested)
+        (self.components.anti_entropy.has_scrubbed(requested)
+            && !self.components.expiry.is_expiring())
+        .then_some(requested)
     }
 
     /// Tells the node, at startup, its own address and the known nodes outside the ring.
@@ -283,7 +289,11 @@ impl Node {
     ///
     /// `unavailable` while this node is not ready; `conflict` if a member of the ring is up at
     /// another address; `overloaded` if too many nodes are pending.
-    pub fn handle_join_request(&mut self, now: Moment, member: &Member) -> Result<JoinResponse, ErrorBody> {
+    pub fn handle_join_request(
+        &mut self,
+        now: Moment,
+        member: &Member,
+    ) -> Result<JoinResponse, ErrorBody> {
         self.shared.cluster.now = now;
         if !self.view().is_ready() || self.view().is_unadmitted(self.shared.cluster.me) {
             let message = "this node is not ready yet; try again, or try another node";
@@ -333,7 +343,12 @@ impl Node {
     }
 
     /// Tells the peers where this node serves a protocol, as `HOST:DEFAULT_PORT`, or that it does not now.
-    pub fn advertise_address(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
+    pub fn advertise_address(
+        &mut self,
+        now: Moment,
+        protocol: ClientProtocol,
+        address: Option<String>,
+    ) {
         let heartbeats = &mut self.shared.cluster.heartbeats;
         heartbeats.advertise_address(now.mono, protocol, address);
     }

@@ -12,32 +12,32 @@
 //! Access control, quorum sizes and key placement are the responsibility of the callers.
 
 pub(crate) mod absence_proof;
-mod read_reply;
 mod cache;
-mod gc;
 mod coordinate;
-mod counter;
 mod corruption;
-mod index_entries;
+mod counter;
+mod counter_compaction;
 mod expiry;
 mod fallback_shards;
-mod counter_compaction;
-pub(crate) mod merkle_hash;
-mod local_record;
-mod hint_queries;
+mod gc;
 mod hint_index;
+mod hint_queries;
 mod identity;
-mod job;
-mod location;
-mod ownership;
-mod queue;
-mod size_limit;
-mod io_batching;
+mod index_entries;
 mod io_batch_state;
+mod io_batching;
+mod job;
+mod local_record;
+mod location;
+pub(crate) mod merkle_hash;
+mod ownership;
+mod paxos_jobs;
+mod queue;
+mod read_reply;
+mod size_limit;
 mod strong;
 #[cfg(test)]
 mod tests;
-mod paxos_jobs;
 mod writes;
 
 use std::{
@@ -55,37 +55,37 @@ use quorate_wire::Limit;
 use self::{
     absence_proof::{RangeTracker, RangeTrackers},
     cache::RecordCache,
-    counter::Counters,
     corruption::CorruptionTracker,
+    counter::Counters,
     expiry::expire,
-    local_record::encode_record,
     hint_index::HintIndex,
-    job::{ActiveKey, NextWrite, WritePurpose, JobWait},
     io_batch_state::{BatchedRead, JobSlice},
+    job::{ActiveKey, JobWait, NextWrite, WritePurpose},
+    local_record::encode_record,
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
     storage::{
-        Command, RecordKey, IoId, Unreadable,
+        Command, IoId, RecordKey, Unreadable,
         format::Record,
         gap::Gap,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, lifecycle::Lifecycle},
-        scan::StoreRange,
         merkle_trie::Depth,
+        scan::StoreRange,
     },
 };
 
 pub(crate) use self::{
     corruption::{Corruption, CorruptionId},
-    local_record::{LocalRecord, StoredRecord},
     hint_index::HintSummary,
     job::{
-        Caller, JobResult, CompactionVote, GcRequest, WriteIntent, Job, Merge, FetchOptions, OpHandle, RecordChange,
-        RecordWrite, Rejection,
+        Caller, CompactionVote, FetchOptions, GcRequest, Job, JobResult, Merge, OpHandle,
+        RecordChange, RecordWrite, Rejection, WriteIntent,
     },
+    local_record::{LocalRecord, StoredRecord},
     location::Location,
-    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
@@ -150,7 +150,11 @@ impl Replica {
         gc_epochs: GcEpochs,
     ) -> Self {
         Self {
-            dot_allocator: DotAllocator::new(identity.uuid, identity.lease_start, identity.lease_end),
+            dot_allocator: DotAllocator::new(
+                identity.uuid,
+                identity.lease_start,
+                identity.lease_end,
+            ),
             identity,
             gc_epochs,
             lifecycle: Lifecycle::Unregistered,
@@ -360,21 +364,27 @@ impl Replica {
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_active(limits, io_ids, location, entry, caller, job);
         }
-        let from_cache = self.cache.find(&location).map(LocalRecord::Present).or_else(|| {
-            if let Job::DeleteIfUnchanged(_, unchanged) = &job {
-                return unchanged.clone().map(LocalRecord::Present);
-            }
-            let adds_versions = matches!(
-                job,
-                Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
-            );
-            (adds_versions && self.cache.is_known_absent(&location)).then_some(LocalRecord::Absent)
-        });
+        let from_cache = self
+            .cache
+            .find(&location)
+            .map(LocalRecord::Present)
+            .or_else(|| {
+                if let Job::DeleteIfUnchanged(_, unchanged) = &job {
+                    return unchanged.clone().map(LocalRecord::Present);
+                }
+                let adds_versions = matches!(
+                    job,
+                    Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
+                );
+                (adds_versions && self.cache.is_known_absent(&location))
+                    .then_some(LocalRecord::Absent)
+            });
         match from_cache {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
                 self.extend_epoch_lease(io_ids);
-                self.job_results.push_back((caller, location, JobResult::Read(record_state)));
+                self.job_results
+                    .push_back((caller, location, JobResult::Read(record_state)));
             }
             _ if self.active_keys.len() >= limits.replica_keys_max => {
                 self.reject_at_limit(caller, location, Limit::ReplicaKeys);
@@ -413,7 +423,8 @@ impl Replica {
 
     /// Refuses a job for the given reason.
     pub(crate) fn reject_job(&mut self, caller: Caller, location: Location, why: Rejection) {
-        self.job_results.push_back((caller, location, JobResult::Rejected(why)));
+        self.job_results
+            .push_back((caller, location, JobResult::Rejected(why)));
     }
 
     /// Empties the cache and ends all watches, because the store may have lost records.
@@ -458,7 +469,8 @@ impl Replica {
         if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.
-            self.corruption_reports.push_back(Corruption::Unreadable(location.clone()));
+            self.corruption_reports
+                .push_back(Corruption::Unreadable(location.clone()));
             record_state = LocalRecord::Absent;
         }
         if let Some(mut entry) = self.active_keys.remove(&location) {
@@ -471,8 +483,7 @@ impl Replica {
                 self.corruptions.on_corruption_found(&corruption);
                 let id = self.corruptions.id(corruption.location());
                 // Report the damage only if no merge that repairs it is queued already.
-                let recovery =
-                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
+                let recovery = |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
                 if !entry.queue.iter().any(recovery) {
                     self.corruption_reports.push_back(corruption);
                 }
@@ -572,7 +583,8 @@ impl Replica {
             } else {
                 let durable = self.durable_writes || location.is_hint();
                 let result = vote.map_or(JobResult::Stored { durable }, JobResult::voted);
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
             }
         }
         if next.changed
@@ -618,12 +630,14 @@ impl Replica {
                 entry.was_read = true;
                 next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_chunks();
                 let result = JobResult::Read(entry.durable.clone());
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
                 JobWait::No
             }
             Job::ReadLatest => {
                 let result = JobResult::Read(entry.latest.clone());
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
                 JobWait::No
             }
             Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
@@ -655,12 +669,14 @@ impl Replica {
                 self.collect_garbage(io_ids, entry, location, caller, agreed);
                 JobWait::No
             }
-            Job::VoteOnCompaction(vote) => match self.vote_on_compaction(entry, location, caller, &vote) {
-                JobWait::No => JobWait::No,
-                waits @ (JobWait::ForNextWrite | JobWait::ForPendingWrites | JobWait::ForVote(..)) => {
-                    self.require_fsync(waits, true, &mut next.must_sync)
+            Job::VoteOnCompaction(vote) => {
+                match self.vote_on_compaction(entry, location, caller, &vote) {
+                    JobWait::No => JobWait::No,
+                    waits @ (JobWait::ForNextWrite
+                    | JobWait::ForPendingWrites
+                    | JobWait::ForVote(..)) => self.require_fsync(waits, true, &mut next.must_sync),
                 }
-            },
+            }
             Job::CompactCounter(base) => self.commit_compaction(entry, location, caller, *base),
             Job::DeleteIndexEntry(stale, indexes) => {
                 if is_idle {
@@ -678,7 +694,8 @@ impl Replica {
             }
             Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
                 Ok((result, waits)) => {
-                    self.job_results.push_back((caller, location.clone(), result));
+                    self.job_results
+                        .push_back((caller, location.clone(), result));
                     waits
                 }
                 Err(why) => {
@@ -724,7 +741,9 @@ impl Replica {
             self.reject_job(caller, location.clone(), Rejection::BaseMissing);
             return JobWait::No;
         }
-        if merge.incoming.ballot().is_some() || local.is_some_and(|record_state| record_state.ballot().is_some()) {
+        if merge.incoming.ballot().is_some()
+            || local.is_some_and(|record_state| record_state.ballot().is_some())
+        {
             return self.store_repair_copy(entry, location, merge);
         }
         let received = match self.merge_received(location, local, merge.incoming) {
@@ -736,7 +755,8 @@ impl Replica {
         };
         // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
-        let recovers = merge.repairs_corruption.is_some() && merge.repairs_corruption == self.corruptions.id(location);
+        let recovers = merge.repairs_corruption.is_some()
+            && merge.repairs_corruption == self.corruptions.id(location);
         let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
         let suspect = entry.latest.is_suspect() && !recovers && !replaces_loss();
         if !received.changed && suspect == entry.latest.is_suspect() {

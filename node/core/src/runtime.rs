@@ -3,13 +3,13 @@
 
 pub(crate) mod context;
 pub(crate) mod derived_tables;
-pub(crate) mod scatter_gather;
 pub mod governor;
-pub(crate) mod progress_meter;
 pub(crate) mod operation;
-mod request_origin;
-pub(crate) mod read_repair;
-pub(crate) mod resend;
 mod operation_step;
 pub(crate) mod poll_nodes;
+pub(crate) mod progress_meter;
+pub(crate) mod read_repair;
+mod request_origin;
+pub(crate) mod resend;
+pub(crate) mod scatter_gather;
 pub(crate) mod wake_permits;

@@ -9,15 +9,15 @@ pub(crate) mod dispatch;
 pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod indexes;
-pub(crate) mod write_batch;
-pub(crate) mod peer_requests;
 mod latency_probe;
+pub(crate) mod peer_requests;
 pub(crate) mod put;
 pub(crate) mod range;
 pub(crate) mod strong;
 #[cfg(test)]
 mod tests;
 pub(crate) mod validate;
+pub(crate) mod write_batch;
 
 use std::fmt::Write as _;
 

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-pub(crate) mod transfer_checkpoint;
+pub mod chunks;
 mod command;
 pub mod due_work;
 pub mod feed;
@@ -14,17 +14,18 @@ pub mod gc_epochs;
 pub mod identity;
 pub mod index;
 pub mod json_pointer;
+pub(crate) mod merkle_format;
+pub mod merkle_trie;
 pub(crate) mod metadata;
-pub mod chunks;
 pub mod quarantine;
 pub mod ring;
 pub mod scan;
-pub(crate) mod merkle_format;
-pub mod merkle_trie;
+pub(crate) mod transfer_checkpoint;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
-    Command, Completion, DATA_LOSS_KEY, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, IoId, Unreadable, Write,
+    Command, Completion, DATA_LOSS_KEY, IoId, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, Unreadable,
+    Write,
 };
 pub use scan::ScanBounds;
 

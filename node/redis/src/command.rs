@@ -9,23 +9,23 @@
 
 mod blocking;
 mod handler;
+mod key_command;
 mod multi_key;
 mod spec;
-mod key_command;
 mod table;
 
 pub use self::{
     blocking::BlockingPop,
     handler::{
-        Handler, SortedSupport, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
-        ArgSplit, SubscriptionChange, Topic,
+        ArgSplit, Handler, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
+        SortedSupport, SubscriptionChange, Topic,
     },
-    multi_key::{ReplyJoin, SetOperation, join},
-    spec::{CommandSpec, Flag, KeyPositions, AccessScope},
     key_command::KeyCommand,
+    multi_key::{ReplyJoin, SetOperation, join},
+    spec::{AccessScope, CommandSpec, Flag, KeyPositions},
     table::{COMMANDS, DEL, SMEMBERS, TYPE, find, lookup},
 };
 pub(crate) use self::{
-    spec::CostModel,
     key_command::{CausalPut, KeyEffect},
+    spec::CostModel,
 };

@@ -10,8 +10,8 @@ pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
 pub(crate) mod sets;
-pub(crate) mod zsets;
 pub(crate) mod strings;
+pub(crate) mod zsets;
 
 use std::{fmt::Debug, sync::Arc};
 

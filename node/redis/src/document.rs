@@ -54,12 +54,14 @@ pub(crate) fn check_supported(name: &str, step: &KeyCommand) -> Result<(), Reply
              data, for example in base64",
             ))
         }
-        KeyEffect::SetsFields | KeyEffect::RemovesFields | KeyEffect::Deletes | KeyEffect::Renews => {
-            Ok(())
-        }
-        KeyEffect::NeedsValue | KeyEffect::Replaces | KeyEffect::NeedsPresence | KeyEffect::Adds(_) => {
-            Err(unsupported(name))
-        }
+        KeyEffect::SetsFields
+        | KeyEffect::RemovesFields
+        | KeyEffect::Deletes
+        | KeyEffect::Renews => Ok(()),
+        KeyEffect::NeedsValue
+        | KeyEffect::Replaces
+        | KeyEffect::NeedsPresence
+        | KeyEffect::Adds(_) => Err(unsupported(name)),
     }
 }
 

@@ -114,7 +114,8 @@ impl Glob {
             let mut carry = 0;
             let mut any = 0;
             for (states, block) in active.iter_mut().zip(&self.blocks) {
-                let advancing = *states & (block.byte_masks[usize::from(*byte)] ^ block.negation_mask);
+                let advancing =
+                    *states & (block.byte_masks[usize::from(*byte)] ^ block.negation_mask);
                 *states = (*states & block.star_mask) | (advancing << 1) | carry;
                 carry = advancing >> (BLOCK_STATES - 1);
                 any |= *states;

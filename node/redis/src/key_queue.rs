@@ -202,7 +202,10 @@ impl<W> KeyQueue<W> {
             (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => active = jobs,
             _ => {}
         }
-        let steps = active.iter().chain(&self.waiting).flat_map(|job| &job.steps);
+        let steps = active
+            .iter()
+            .chain(&self.waiting)
+            .flat_map(|job| &job.steps);
         steps.zip(1..).all(|(step, count)| {
             bytes += 1 + step.cost_bytes;
             bytes * count <= INLINE_WORK_MAX
@@ -214,7 +217,11 @@ impl<W> KeyQueue<W> {
         let mut done = Vec::new();
         let mut request = response.and_then(|response| self.on_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
-            let max = if self.unbatched_left == 0 { BATCH_JOBS_MAX } else { 1 };
+            let max = if self.unbatched_left == 0 {
+                BATCH_JOBS_MAX
+            } else {
+                1
+            };
             self.unbatched_left = self.unbatched_left.saturating_sub(1);
             let count = self.next_batch_len().min(max);
             let jobs = self.waiting.drain(..count).collect();
@@ -287,7 +294,9 @@ impl<W> KeyQueue<W> {
             .unwrap_or_default();
         let mut counts = (1..=batchable_run.len()).rev();
         counts
-            .find(|count| !adds(&batchable_run[0]) || increment_amounts(&batchable_run[..*count]).is_some())
+            .find(|count| {
+                !adds(&batchable_run[0]) || increment_amounts(&batchable_run[..*count]).is_some()
+            })
             .unwrap_or(1)
     }
 
@@ -604,7 +613,10 @@ impl<W> KeyQueue<W> {
 
 /// True for a transaction, a script, or another command whose size says nothing about its cost.
 fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
-    steps.len() > 1 || steps.iter().any(|step| step.cost_bytes >= ARGUMENT_BYTES_MAX)
+    steps.len() > 1
+        || steps
+            .iter()
+            .any(|step| step.cost_bytes >= ARGUMENT_BYTES_MAX)
 }
 
 /// Applies a script or transaction, and asks `reserve` for the memory of its replies. A transaction whose

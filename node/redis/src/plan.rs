@@ -12,9 +12,10 @@ use quorate_wire::{
 
 use crate::{
     command::{
-        CommandSpec, Flag, Handler, SortedSupport, ItemCommand, ReplyJoin, KeyCommand, KeyEffect, ArgSplit,
+        ArgSplit, CommandSpec, Flag, Handler, ItemCommand, KeyCommand, KeyEffect, ReplyJoin,
+        SortedSupport,
     },
-    commands::{CommandFn, Env, CmdResult, Args, keys, strings},
+    commands::{Args, CmdResult, CommandFn, Env, keys, strings},
     document,
     resp::Reply,
     value::{KeyState, Value},
@@ -81,7 +82,11 @@ impl BucketKind {
     ///
     /// If the bucket does not take the command, or a key or member is too long. All are checked first, so
     /// that no other one has changed by then.
-    pub fn plan<'a>(self, command: &'a CommandSpec, argv: &'a [Bytes]) -> Result<CommandPlan<'a>, Reply> {
+    pub fn plan<'a>(
+        self,
+        command: &'a CommandSpec,
+        argv: &'a [Bytes],
+    ) -> Result<CommandPlan<'a>, Reply> {
         let Handler::Key(apply, split) = command.handler else {
             return Err(Reply::error(
                 "this command does not operate on a single key",

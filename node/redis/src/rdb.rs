@@ -6,16 +6,16 @@
 //!
 //! The checksum comes last. A caller that must not act on a damaged snapshot reads it twice.
 
+mod convert;
 mod input;
 mod packed;
 mod reader;
-mod convert;
 #[cfg(test)]
 mod tests;
 mod values;
 
 pub use self::{
+    convert::{ImportTarget, SkipReason, SnapshotRecord},
     input::{RdbError, SnapshotError},
     reader::{SnapshotEntry, SnapshotKey, SnapshotReader, is_snapshot},
-    convert::{SkipReason, SnapshotRecord, ImportTarget},
 };

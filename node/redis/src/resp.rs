@@ -30,8 +30,7 @@ pub type Argv = Vec<Bytes>;
 /// Returns the bytes of memory that a command's name and arguments occupy.
 #[must_use]
 pub fn argv_bytes(argv: &[Bytes]) -> usize {
-    argv
-        .iter()
+    argv.iter()
         .map(|word| size_of::<Bytes>() + word.len())
         .sum()
 }
@@ -39,8 +38,7 @@ pub fn argv_bytes(argv: &[Bytes]) -> usize {
 /// Returns copies of words that are kept for long. A parsed word keeps its whole buffer alive.
 #[must_use]
 pub fn deep_copy(argv: &[Bytes]) -> Argv {
-    argv
-        .iter()
+    argv.iter()
         .map(|word| Bytes::copy_from_slice(word))
         .collect()
 }

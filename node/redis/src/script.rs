@@ -7,19 +7,19 @@
 //! the sandbox, `limits` counts what a script uses, and `redis_call` carries out its commands. `interrupt_checks`
 //! lets the meter stop any code.
 
-mod redis_call;
-mod interrupt_checks;
 mod convert;
+mod interrupt_checks;
 mod json;
-mod sandbox;
 mod limits;
+mod redis_call;
+mod sandbox;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 pub use self::limits::MEMORY_BYTES_MAX;
-use self::{redis_call::KeyAccess, sandbox::ScriptOutcome, limits::Meter};
+use self::{limits::Meter, redis_call::KeyAccess, sandbox::ScriptOutcome};
 use crate::{
     commands::{Deadline, Env},
     resp::Reply,

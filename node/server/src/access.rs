@@ -9,6 +9,6 @@ pub mod user;
 
 pub(crate) use self::{
     admission::PortFull,
-    connections::{BusyGuard, Connections, ConnectionHandle},
+    connections::{BusyGuard, ConnectionHandle, Connections},
     limits::{ConnectionLimits, Port},
 };

@@ -1,9 +1,9 @@
 //! Starts and stops a node: opens its data directory, and connects the layers below.
 
-mod dns_cache;
 mod bootstrap;
-mod open;
+mod dns_cache;
 mod membership_file;
+mod open;
 mod rejoin;
 mod reload;
 pub(crate) mod run;

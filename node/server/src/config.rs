@@ -712,7 +712,8 @@ mod tests {
 
     #[test]
     fn size_and_duration_settings_require_units() {
-        let with = |line: &str| NodeConfig::parse(&format!("{line}\n{SAMPLE_CONFIG}"), Path::new(""));
+        let with =
+            |line: &str| NodeConfig::parse(&format!("{line}\n{SAMPLE_CONFIG}"), Path::new(""));
         let config = with("memory = \"1.5GiB\"\ndrain_grace = \"1m 30s\"").unwrap();
         assert_eq!(config.memory, Some(SizeSetting(3 << 29)));
         assert_eq!(config.drain_grace.0, Duration::from_secs(90));

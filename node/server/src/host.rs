@@ -15,17 +15,17 @@ pub(crate) mod health;
 mod inbox;
 mod load_reports;
 mod membership;
+pub(crate) mod memory_monitor;
 mod op_ids;
-pub(crate) mod split_brain;
 mod quotas;
 mod redis_relay;
 mod requests;
-pub(crate) mod memory_monitor;
 mod revocation;
 mod scoped_request;
 pub(crate) mod service_status;
-pub(super) mod submit;
+pub(crate) mod split_brain;
 mod store_pauses;
+pub(super) mod submit;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use quorate_client::tls::{Alpn, Credentials, CertificateExpiry, TlsError};
+use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::{
     cluster::access::AccessTable,
     effect::{
@@ -47,7 +47,7 @@ use quorate_core::{
         api::{CompactionProgress, HostStatus, Moment, Output},
         event::Event,
     },
-    message::{TrafficClass, Message, Principal},
+    message::{Message, Principal, TrafficClass},
     node::Node,
     storage::{Command, Completion},
 };
@@ -70,14 +70,14 @@ use crate::{
         store_thread::StoreHandle,
         watchdog::Watchdog,
     },
-    net::{buffers::Buffers, ring_push::ConnectedClients, codec::send_response, link::Link},
+    net::{buffers::Buffers, codec::send_response, link::Link, ring_push::ConnectedClients},
     observe::{
+        event_log::report_event,
         metrics::{Metrics, buckets::BucketLabels},
         recent_events::{NameResolver, RecentEvents},
-        event_log::report_event,
         traces::Tracer,
     },
-    os::{timer::reschedule, clock::Clock},
+    os::{clock::Clock, timer::reschedule},
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
@@ -309,7 +309,8 @@ impl Host {
         }
         let has_commands = inner.store.has_queued_writes() || inner.reads_in_flight > 0;
         let next = inner.node.poll_timeout();
-        let is_sooner = next.is_some_and(|next| inner.timer_deadline.is_none_or(|armed| next < armed));
+        let is_sooner =
+            next.is_some_and(|next| inner.timer_deadline.is_none_or(|armed| next < armed));
         if is_sooner {
             inner.timer_deadline = next;
         }
@@ -353,7 +354,9 @@ impl Host {
             self.metrics.count_limit_reached(limit);
         }
         if let Some(bucket) = request.bucket {
-            self.buffers.response_sizes.record_response(bucket, &response);
+            self.buffers
+                .response_sizes
+                .record_response(bucket, &response);
         }
         if let Some(series) = &request.bucket_metrics
             && !matches!(request.recipient, Recipient::Cancelled)
@@ -456,7 +459,10 @@ impl Host {
                 Output::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
-                    if matches!(event, Event::RingChanged { .. } | Event::PeerUnreachable { .. }) {
+                    if matches!(
+                        event,
+                        Event::RingChanged { .. } | Event::PeerUnreachable { .. }
+                    ) {
                         self.service_changed.notify_one();
                     }
                     let name = |node| inner.node.view().name_of(node);

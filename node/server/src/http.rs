@@ -9,33 +9,33 @@
 //! This module limits the number and size of requests. The node decides what they mean, and treats them
 //! like any other client's requests. The port serves HTTP and HTTPS alike.
 
-mod content_negotiation;
 mod access;
 mod batch;
 mod body;
+mod bucket_size;
 mod buckets;
-mod graceful_close;
 mod cluster;
+mod content_negotiation;
 mod cors;
-mod read;
+mod dashboard;
+mod error;
 mod events;
 mod feed;
+mod frontend;
+mod graceful_close;
 mod headers;
 mod load;
+mod long_poll;
 mod openapi;
-mod dashboard;
 mod proxy;
 mod query;
-mod error;
+mod read;
 mod server;
-mod bucket_size;
-mod write_timeout;
-mod url_params;
 mod unused_input;
-mod long_poll;
-mod frontend;
+mod url_params;
 mod write;
 mod write_spec;
+mod write_timeout;
 
 use std::sync::Arc;
 
@@ -54,13 +54,13 @@ use tokio::{net::TcpListener, sync::watch};
 pub(super) use self::frontend::{HttpFrontend, HttpSettings};
 use self::{
     error::{HttpError, NeedsAuditEntry, NeedsErrorCount},
-    url_params::KeyPath,
     frontend::HttpState,
+    url_params::KeyPath,
 };
 use crate::{
     access::{
         ConnectionHandle,
-        transport::{TLS_REQUIRED_MESSAGE, TLS_ADVICE, Transport},
+        transport::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, Transport},
     },
     config::files::PublicTls,
     observe::traces,
@@ -139,7 +139,10 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .layer(middleware::from_fn_with_state(web.clone(), check_request))
         .merge(open)
         .method_not_allowed_fallback(wrong_method)
-        .layer(middleware::from_fn_with_state(web.clone(), finalize_response))
+        .layer(middleware::from_fn_with_state(
+            web.clone(),
+            finalize_response,
+        ))
         .with_state(web)
 }
 
@@ -179,7 +182,10 @@ fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(St
 
 /// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
 /// `?admitted`.
-async fn health_ready(State(web): HttpState, request: Request) -> Result<(StatusCode, String), HttpError> {
+async fn health_ready(
+    State(web): HttpState,
+    request: Request,
+) -> Result<(StatusCode, String), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
     if !must_be_admitted {
         unused_input::reject_params(request).await?;
@@ -250,7 +256,9 @@ async fn check_request(
             .not_applied(Some(TLS_ADVICE))
             .into_response();
     }
-    if transport == Transport::TrustedPlaintext && !access::has_allowed_host(&request, &web.settings.allowed_hosts) {
+    if transport == Transport::TrustedPlaintext
+        && !access::has_allowed_host(&request, &web.settings.allowed_hosts)
+    {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();

@@ -1,5 +1,5 @@
 //! The memory budget, and the pools that enforce it by backpressure.
 
 pub(crate) mod budget;
-pub(crate) mod response_sizes;
 pub(crate) mod pool;
+pub(crate) mod response_sizes;

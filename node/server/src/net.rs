@@ -4,9 +4,9 @@
 
 pub(crate) mod address;
 pub(crate) mod buffers;
-pub(crate) mod ring_push;
 pub(crate) mod codec;
 pub(crate) mod frames;
 pub(crate) mod link;
 pub(crate) mod listener;
+pub(crate) mod ring_push;
 pub(crate) mod send_queue;

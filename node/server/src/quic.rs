@@ -2,5 +2,5 @@
 
 pub(crate) mod accept;
 pub(crate) mod clone_detection;
-pub(crate) mod request_reader;
 pub(crate) mod join;
+pub(crate) mod request_reader;

@@ -36,8 +36,10 @@
 //! | `topology` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
 //! | `readiness` | whether this node is ready for clients now; closes their connections if it is not |
 
-mod server_commands;
+mod authorization;
+mod blocking_pops;
 mod broadcast;
+mod broadcast_receiver;
 mod caller;
 mod channels;
 mod collections;
@@ -45,23 +47,21 @@ mod command_info;
 mod connection;
 mod contention;
 mod cursors;
-mod keyspace;
 mod dispatch;
 mod exec;
 mod fair_cache;
 mod frontend;
-mod broadcast_receiver;
 mod info;
 mod input;
 mod key_queues;
-mod pipeline_order;
+mod keyspace;
 mod outbox;
-mod blocking_pops;
+mod pipeline_order;
 mod pubsub;
 mod quotas;
 mod readiness;
-mod authorization;
 mod scripts;
+mod server_commands;
 mod session;
 mod slowlog;
 mod stats;
@@ -79,7 +79,7 @@ use tokio::{
 use self::connection::serve_connection;
 pub(super) use self::frontend::{RedisFrontend, RedisSettings};
 use crate::{
-    access::{Port, ConnectionHandle, transport::Transport},
+    access::{ConnectionHandle, Port, transport::Transport},
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE},
     observe::audit,
 };

@@ -6,11 +6,11 @@ mod checkpoint;
 mod export;
 mod feed;
 mod import;
-mod write_batches;
 pub(super) mod progress;
 pub(super) mod record;
 mod retry;
 pub(super) mod tally;
+mod write_batches;
 
 pub use self::backup::files_of_backup;
 

@@ -2,12 +2,12 @@
 
 mod access;
 mod bucket;
+mod ca_rotation;
 mod check;
 mod finalize;
 mod index;
 mod ring;
 mod ring_show;
-mod ca_rotation;
 mod status;
 
 use std::time::Duration;

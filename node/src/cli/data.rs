@@ -1,12 +1,12 @@
 //! The commands that read and write keys and items.
 
 mod explain;
+mod key_args;
 mod last_context;
-mod text_output;
 pub(super) mod lock;
 mod query;
 mod read;
-mod key_args;
+mod text_output;
 mod write;
 mod write_options;
 

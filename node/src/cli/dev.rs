@@ -113,11 +113,18 @@ impl DevArgs {
                 self.apply_network(&DevNetwork::cut(&self.dir, numbers)?, format)
                     .await
             }
-            Some(DevCommand::Heal) => self.apply_network(&DevNetwork::healed(&self.dir)?, format).await,
+            Some(DevCommand::Heal) => {
+                self.apply_network(&DevNetwork::healed(&self.dir)?, format)
+                    .await
+            }
         }
     }
 
-    async fn apply_network(&self, network: &DevNetwork, format: OutputFormat) -> Result<(), Failure> {
+    async fn apply_network(
+        &self,
+        network: &DevNetwork,
+        format: OutputFormat,
+    ) -> Result<(), Failure> {
         network.apply().await?;
         let json = json!({ "sides": network.names_by_side() });
         print_result(format, &json, &self.describe(network))

@@ -1,13 +1,13 @@
 //! The commands that check and repair the stored data, find trouble, and prepare a node for a restart.
 
 mod accept_loss;
-mod top_and_slow;
 mod compact;
 mod drain;
 mod hints;
 pub(super) mod repair;
 mod salvage;
 mod scrub;
+mod top_and_slow;
 mod verify;
 
 use std::time::Duration;

@@ -2,13 +2,13 @@
 //!
 //! Only the arguments of `dev` are declared here. It embeds the shell, so `cli::dev` implements it.
 
+pub(super) mod config_text;
 pub(super) mod dev_options;
 mod init;
+mod kubernetes_secret;
 pub(super) mod pki;
 mod rotate_ca;
-mod kubernetes_secret;
 mod serve;
-pub(super) mod config_text;
 mod tls;
 
 use self::dev_options::DevArgs;

@@ -25,7 +25,7 @@ use crate::cli::{
     grammar::{Cli, Command},
     help::manual,
     terminal::{
-        output::{Out, OutputFormat, print_failure, line, note},
+        output::{Out, OutputFormat, line, note, print_failure},
         quoting,
     },
 };
@@ -165,7 +165,8 @@ impl Shell {
                 specify a file name";
             return Err(Failure::usage(message));
         }
-        let is_given = matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
+        let is_given =
+            matches.value_source("output") == Some(clap::parser::ValueSource::CommandLine);
         Ok(ShellLine::Run(Box::new(ParsedCommand {
             target: self.connections.target.with_overrides(&cli, &matches),
             format: if is_given { cli.output } else { self.format },

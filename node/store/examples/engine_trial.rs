@@ -28,7 +28,7 @@ use quorate_core::{
     model::key::successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
-use quorate_store::{ScanBounds, DiskEngine, DiskOptions, DiskReader, Engine as _, Persist};
+use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, Persist, ScanBounds};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 

@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     engine::{CommitError, Engine},
-    worker::{Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, CommitWorker},
+    worker::{CommitWorker, Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX},
 };
 
 /// The longest time between two syncs of the mark file, which holds the number of the last durable commit.
@@ -92,7 +92,7 @@ mod tests {
 
     use super::*;
     use crate::MemoryEngine;
-    use quorate_core::storage::{Table, IoId, Write};
+    use quorate_core::storage::{IoId, Table, Write};
 
     fn put(io_id: u64) -> Command {
         let key = Bytes::copy_from_slice(&io_id.to_be_bytes());

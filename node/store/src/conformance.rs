@@ -1,26 +1,27 @@
 //! Tests that every engine must pass. They run on each engine, and also compare the engines' results.
 
 pub(crate) mod child_process;
-mod faults;
 mod fault_injection;
+mod faults;
 pub(crate) mod support;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
-    model::versions::{Context, ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionWrite, coordinate},
+    model::versions::{
+        ApplyOutcome, Context, DotAllocator, OpId, RetryStatus, VersionWrite, coordinate,
+    },
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
+        BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write, chunks,
         format::{self, Record},
-        chunks,
     },
 };
 
 use crate::{
-    engine::{ScanBounds, CommitError, Engine, StorePage, Persist},
+    engine::{CommitError, Engine, Persist, ScanBounds, StorePage},
     memory::MemoryEngine,
     options::EngineKind,
-    worker::{Durability, CommitWorker},
+    worker::{CommitWorker, Durability},
 };
 
 /// An engine that can be stopped and started.
@@ -209,7 +210,9 @@ fn deletes_survive_kill(subject: &mut dyn EngineUnderTest) {
     subject.engine().commit(&gone, Persist::Now).unwrap();
     for _ in 0..2 {
         assert_eq!(subject.engine().get(Table::Objects, b"key"), Ok(None));
-        let page = subject.engine().scan(Table::Objects, &ScanBounds::whole_table());
+        let page = subject
+            .engine()
+            .scan(Table::Objects, &ScanBounds::whole_table());
         assert_eq!(page, Ok(StorePage::default()));
         subject.reopen();
     }
@@ -329,7 +332,8 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         content_type: None,
     };
     let mut dot_allocator = DotAllocator::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(None, &mut dot_allocator, write) else {
+    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(None, &mut dot_allocator, write)
+    else {
         panic!("a first write is applied");
     };
     let record = format::encode(&RecordKey::first(0), &Record::of(version_set));
@@ -354,7 +358,9 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         .unwrap();
     let head = engine.get(Table::Objects, b"a").unwrap().unwrap();
     assert!(head.len() < 200 && record.starts_with(&head));
-    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
+    let page = engine
+        .scan(Table::Objects, &ScanBounds::whole_table())
+        .unwrap();
     assert_eq!(page.items, [(bytes("a"), head), (bytes("b"), record)]);
 }
 
@@ -431,11 +437,13 @@ fn any_step() -> impl Strategy<Value = EngineOp> {
     let start = prop_oneof![Just(Bytes::new()), any_key()];
     let only = proptest::option::weighted(0.3, any_bucket());
     let bounds = (start, end, 0..9usize, 0..200usize, any::<bool>(), only);
-    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse, only)| ScanBounds {
-        only_bucket: only,
-        reverse,
-        ..ScanBounds::new(start, end, items_max, bytes_max)
-    });
+    let bounds = bounds.prop_map(
+        |(start, end, items_max, bytes_max, reverse, only)| ScanBounds {
+            only_bucket: only,
+            reverse,
+            ..ScanBounds::new(start, end, items_max, bytes_max)
+        },
+    );
     let persist = prop_oneof![Just(Persist::Now), Just(Persist::Later)];
     prop_oneof![
         10 => (proptest::collection::vec(any_write(), 1..6), persist)

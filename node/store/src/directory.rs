@@ -522,7 +522,10 @@ mod tests {
                 kind.is_compiled_in()
             );
             assert_eq!(path.exists(), kind.is_compiled_in());
-            for other in EngineKind::ALL.into_iter().filter(|_| kind.is_compiled_in()) {
+            for other in EngineKind::ALL
+                .into_iter()
+                .filter(|_| kind.is_compiled_in())
+            {
                 let directory = DataDirectory::open(&path, by_default(other)).unwrap();
                 directory.write_format(FORMAT).unwrap();
                 assert_eq!(EngineKind::of_directory(&path).unwrap(), Some(kind));
@@ -560,11 +563,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), [0xff, 0]).unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
+        assert!(
+            matches!(error, OpenError::NotDataDirectory { .. }),
+            "{error}"
+        );
         fs::remove_file(dir.path().join("FORMAT")).unwrap();
         fs::create_dir(dir.path().join("engine")).unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
+        assert!(
+            matches!(error, OpenError::NotDataDirectory { .. }),
+            "{error}"
+        );
     }
 
     #[test]

@@ -14,14 +14,14 @@
 //! catches a panic during opening and quarantines the engine.
 
 pub(crate) mod adapter;
+pub(crate) mod bad_sectors;
+pub(crate) mod block_loss;
 mod bucket_merge;
 pub(crate) mod key_layout;
 pub(crate) mod lifecycle;
-pub(crate) mod block_loss;
 pub(crate) mod maintenance;
 mod meta_copy;
 mod reader;
-pub(crate) mod bad_sectors;
 pub(crate) mod statistics;
 pub(crate) mod wal_watch;
 pub(crate) mod writer;
@@ -32,16 +32,19 @@ use bytes::Bytes;
 use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
 
 use self::{
-    lifecycle::{MaintenanceFn, MaintenanceThread, EngineOpenError, OpenedEngine},
-    maintenance::{WriteError, RepairError},
+    lifecycle::{EngineOpenError, MaintenanceFn, MaintenanceThread, OpenedEngine},
+    maintenance::{RepairError, WriteError},
     reader::{REPAIRS_MAX, RETRY_PAUSE},
     writer::{SharedWriter, Writer},
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
-    directory::{DataDirectory, OpenError, corruption_report_path},
-    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine},
     commit_marker::{CommitMarker, MarkerContent},
+    directory::{DataDirectory, OpenError, corruption_report_path},
+    engine::{
+        CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
+        StorePage,
+    },
     options::{DiskOptions, EngineKind},
 };
 
@@ -113,7 +116,9 @@ impl DiskEngine {
             .map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
         let (reason, last) = match content {
-            MarkerContent::Corrupt => (Some("its commit marker is unreadable".to_owned()), sequence),
+            MarkerContent::Corrupt => {
+                (Some("its commit marker is unreadable".to_owned()), sequence)
+            }
             MarkerContent::Sequence(marker) if sequence < marker => (
                 Some(format!(
                     "the engine is at commit {sequence}, but its commit marker is at {marker}"
@@ -129,7 +134,8 @@ impl DiskEngine {
         }
         let reader = DiskReader::new(started.adapter, directory.kind());
         let writer = Writer::new(reader, marker, last, options, directory);
-        let (engine, lost_writes) = Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
+        let (engine, lost_writes) =
+            Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
         let opened = OpenReport {
             sequence: engine.writer.lock().sequence,
             lost_writes,
@@ -210,7 +216,10 @@ impl DiskEngine {
     }
 
     /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
-    fn write(&self, write: impl Fn(&mut Writer) -> Result<(), WriteError>) -> Result<(), CommitError> {
+    fn write(
+        &self,
+        write: impl Fn(&mut Writer) -> Result<(), WriteError>,
+    ) -> Result<(), CommitError> {
         loop {
             let outcome = write(&mut self.writer.lock());
             match outcome {

@@ -15,15 +15,15 @@ mod adapter;
 #[cfg(test)]
 mod corruption_tests;
 mod database;
-mod sstable_rewrite;
+mod deletion_markers;
 mod journal_audit;
 mod maintenance;
 #[cfg(test)]
 pub(crate) mod maintenance_tests;
-mod deletion_markers;
+mod reclaim_space;
 mod reindex;
 mod repair;
-mod reclaim_space;
+mod sstable_rewrite;
 
 use std::{io, sync::Arc};
 
@@ -76,7 +76,9 @@ pub(crate) fn open(
             fjall.queue.request_repair(&SEQUENCE_KEY, &reason);
             audit.last_commit.unwrap_or(marker_sequence)
         }
-        Err(ReadError::Io(reason)) => return Err(EngineOpenError::Error(OpenError::io(&path, &reason))),
+        Err(ReadError::Io(reason)) => {
+            return Err(EngineOpenError::Error(OpenError::io(&path, &reason)));
+        }
     };
     // With files missing, fjall opens as if it were new, and restarts its sequence numbers. After the next
     // start, old entries would then hide newer ones.
@@ -98,7 +100,9 @@ pub(crate) fn open(
 }
 
 /// Checks the journals for missing commits, and cuts a partly written batch off the end of the newest one.
-fn audit_and_trim_journals(directory: &DataDirectory) -> Result<(JournalAudit, Option<TrimmedJournal>), OpenError> {
+fn audit_and_trim_journals(
+    directory: &DataDirectory,
+) -> Result<(JournalAudit, Option<TrimmedJournal>), OpenError> {
     let engine = directory.engine_path();
     let io = |error: io::Error| OpenError::io(&engine, &error);
     let audit = database::audit_journals(&engine).map_err(io)?;

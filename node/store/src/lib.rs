@@ -33,16 +33,16 @@
 //! ```
 
 mod commit_loop;
+mod commit_marker;
 #[cfg(test)]
 mod conformance;
 mod directory;
 pub mod disk;
 pub mod engine;
 mod fjall;
-mod commit_marker;
+mod fsync_probe;
 pub mod memory;
 mod options;
-mod fsync_probe;
 #[cfg(feature = "rocksdb")]
 mod rocks;
 pub mod salvage;
@@ -52,9 +52,12 @@ pub use self::{
     commit_loop::run,
     directory::{FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
-    engine::{ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine, TrimmedJournal},
+    engine::{
+        CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
+        StorePage, TrimmedJournal,
+    },
+    fsync_probe::fdatasync_probe,
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},
-    fsync_probe::fdatasync_probe,
-    worker::{Durability, CommitWorker},
+    worker::{CommitWorker, Durability},
 };

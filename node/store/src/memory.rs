@@ -15,15 +15,15 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    DATA_LOSS_KEY, Table, Unreadable, Write,
+    DATA_LOSS_KEY, Table, Unreadable, Write, chunks,
     gap::{GAP_PREFIX, Gap},
-    chunks,
     scan::{bucket_of, token_of},
 };
 use rand::Rng;
 
 use crate::engine::{
-    self, ScanBounds, CommitError, Engine, LostWrites, OpenReport, StorePage, Persist, QuarantinedEngine,
+    self, CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
+    StorePage,
 };
 
 /// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
@@ -161,8 +161,9 @@ impl MemoryEngine {
         if self.image.sequence < self.image.commit_marker {
             let sequence = self.image.sequence;
             let commit_marker = self.image.commit_marker;
-            let reason =
-                format!("the engine is at commit {sequence}, but its commit marker is at {commit_marker}");
+            let reason = format!(
+                "the engine is at commit {sequence}, but its commit marker is at {commit_marker}"
+            );
             self.image.put(
                 Table::Meta,
                 Bytes::from_static(DATA_LOSS_KEY),
@@ -223,15 +224,26 @@ impl MemoryEngine {
     }
 
     /// Damages the stored value of a random object, and returns its key, if there is any.
-    pub fn corrupt_random_key(&mut self, rng: &mut impl Rng, kind: ValueCorruption) -> Option<Bytes> {
+    pub fn corrupt_random_key(
+        &mut self,
+        rng: &mut impl Rng,
+        kind: ValueCorruption,
+    ) -> Option<Bytes> {
         let count = self.image.table(Table::Objects).len();
         let nth = random_below(rng, count.max(1));
         let key = self.image.table(Table::Objects).keys().nth(nth)?.clone();
-        self.corrupt_key(rng, Table::Objects, &key, kind).then_some(key)
+        self.corrupt_key(rng, Table::Objects, &key, kind)
+            .then_some(key)
     }
 
     /// Damages the stored value of one key. Returns false if there was nothing to damage.
-    pub fn corrupt_key(&mut self, rng: &mut impl Rng, table: Table, key: &Bytes, kind: ValueCorruption) -> bool {
+    pub fn corrupt_key(
+        &mut self,
+        rng: &mut impl Rng,
+        table: Table,
+        key: &Bytes,
+        kind: ValueCorruption,
+    ) -> bool {
         let Some(value) = self.image.table(table).get(key).cloned() else {
             return false;
         };

@@ -16,12 +16,12 @@ mod full_disk_tests;
 mod garbage_estimate;
 mod maintenance;
 mod manifest;
-mod tolerant_scan;
 mod repair;
 pub(crate) mod salvage;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tolerant_scan;
 
 use std::{path::Path, sync::Arc};
 
@@ -33,9 +33,9 @@ use crate::{
     directory::{DataDirectory, OpenError},
     disk::{
         adapter::{ReadError, read_commit_number},
+        bad_sectors::BadSectors,
         key_layout::SEQUENCE_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
-        bad_sectors::BadSectors,
         wal_watch::numbered_files,
     },
     options::DiskOptions,
@@ -60,13 +60,18 @@ pub(crate) fn open(
         ReadError::Io(reason) if !is_bad_sector(&reason) => {
             EngineOpenError::Error(OpenError::io(&path, &reason))
         }
-        ReadError::Corrupt(reason) | ReadError::Io(reason) => EngineOpenError::corrupt(&reason, false),
+        ReadError::Corrupt(reason) | ReadError::Io(reason) => {
+            EngineOpenError::corrupt(&reason, false)
+        }
     };
-    let (sequence, table_error) = inspect_read_only(&path, options, marker_sequence).map_err(open_error)?;
+    let (sequence, table_error) =
+        inspect_read_only(&path, options, marker_sequence).map_err(open_error)?;
     let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
-        Err(error) if error_class::needs_repair(&error) => drop(rocks.queue.request_repair(&[], &error)),
+        Err(error) if error_class::needs_repair(&error) => {
+            drop(rocks.queue.request_repair(&[], &error))
+        }
         Err(error) => return Err(open_error(error)),
     }
     Ok(OpenedEngine {

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 use bytes::Bytes;
 use quorate_core::storage::{Table, chunks};
 
-use self::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
+use self::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
 use crate::disk::key_layout::{engine_key, store_key};
 
 /// The readable parts of a store.
@@ -26,7 +26,9 @@ impl SalvageReader {
     pub fn open(engine: &Path) -> io::Result<Self> {
         let engine = &engine.canonicalize()?;
         let errors = FileErrors::default();
-        let sources = if engine.join("keyspaces").exists() || !files_with_extensions(engine, &["jnl"])?.is_empty() {
+        let sources = if engine.join("keyspaces").exists()
+            || !files_with_extensions(engine, &["jnl"])?.is_empty()
+        {
             fjall::open(engine, &errors)?
         } else if files_with_extensions(engine, &["sst", "log"])?.is_empty() {
             return Err(io::Error::other(

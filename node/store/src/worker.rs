@@ -12,9 +12,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_core::storage::{Command, Completion, KEY_BYTES_MAX, Table, IoId, Write};
+use quorate_core::storage::{Command, Completion, IoId, KEY_BYTES_MAX, Table, Write};
 
-use crate::engine::{ScanBounds, CommitError, Engine, Persist};
+use crate::engine::{CommitError, Engine, Persist, ScanBounds};
 
 /// The maximum number of commands in one group commit.
 pub const GROUP_COMMANDS_MAX: usize = 4_096;

@@ -9,7 +9,7 @@ use std::{
     process::Stdio,
 };
 
-use quorate_harness::{JsonRepl, CliResult, parse_output, wait_until};
+use quorate_harness::{CliResult, JsonRepl, parse_output, wait_until};
 use serde_json::Value;
 
 use namespaces::NetnsCluster;
@@ -51,7 +51,12 @@ fn values(response: &Value) -> BTreeSet<String> {
 /// Writes through the `nodes` on one side of the network split, and returns how many writes needed a hint.
 /// Each key `seenN` is overwritten twice, starting from its context in `before`. Each key `blindN` is written
 /// without a context.
-fn write_on_side(lan: &NetnsCluster, nodes: &[usize], side: &str, before: &BTreeMap<String, String>) -> usize {
+fn write_on_side(
+    lan: &NetnsCluster,
+    nodes: &[usize],
+    side: &str,
+    before: &BTreeMap<String, String>,
+) -> usize {
     let mut shells: Vec<JsonRepl> = nodes.iter().map(|number| lan.shell(*number)).collect();
     let mut hinted = 0;
     for number in 0..KEYS {
@@ -115,7 +120,12 @@ type ReplicasByKey = BTreeMap<String, Vec<usize>>;
 
 /// Checks that a node still serves during a network partition: reads the keys in `old` through it, and writes
 /// new keys. Returns the new keys; each has its own name as its value.
-fn check_serves(lan: &NetnsCluster, (node, reached): (usize, &[usize]), old: &ReplicasByKey, cut: &str) -> Vec<String> {
+fn check_serves(
+    lan: &NetnsCluster,
+    (node, reached): (usize, &[usize]),
+    old: &ReplicasByKey,
+    cut: &str,
+) -> Vec<String> {
     let mut shell = lan.shell(node);
     let mut written = Vec::new();
     for (key, replicas) in old {
@@ -138,7 +148,12 @@ fn check_serves(lan: &NetnsCluster, (node, reached): (usize, &[usize]), old: &Re
 }
 
 /// Runs `check_serves` on three nodes at once. Each node is given with the nodes that it can reach.
-fn check_all_serve(lan: &NetnsCluster, nodes: [(usize, &[usize]); 3], old: &ReplicasByKey, cut: &str) -> Vec<String> {
+fn check_all_serve(
+    lan: &NetnsCluster,
+    nodes: [(usize, &[usize]); 3],
+    old: &ReplicasByKey,
+    cut: &str,
+) -> Vec<String> {
     std::thread::scope(|scope| {
         let clients = nodes.map(|node| scope.spawn(move || check_serves(lan, node, old, cut)));
         let written = clients.map(|client| client.join().expect("all was served"));

@@ -16,7 +16,9 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use quorate_harness::{JsonRepl, CliResult, parse_output, print_log_tail, quorate, run_in, wait_until, words};
+use quorate_harness::{
+    CliResult, JsonRepl, parse_output, print_log_tail, quorate, run_in, wait_until, words,
+};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -93,7 +95,10 @@ impl NetnsCluster {
 
     fn serve(&self, number: usize) -> Child {
         let mut options = fs::File::options();
-        let log = options.create(true).append(true).open(self.log_path(number));
+        let log = options
+            .create(true)
+            .append(true)
+            .open(self.log_path(number));
         self.command_in_netns(number)
             .args(["serve", "--config", &format!("node{number}/node.toml")])
             .stdin(Stdio::null())

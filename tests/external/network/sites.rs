@@ -15,7 +15,7 @@ use std::{
 use quorate_harness::{JsonRepl, files_containing, wait_until, words};
 use serde_json::Value;
 
-use crate::{plan_digest, namespaces::NetnsCluster, put, values};
+use crate::{namespaces::NetnsCluster, plan_digest, put, values};
 
 const SITES: [&str; 6] = ["eu", "eu", "eu", "us", "us", "us"];
 const EU: RangeInclusive<usize> = 1..=3;
@@ -145,7 +145,10 @@ fn change_under_load(lan: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<St
 }
 
 fn commit(lan: &NetnsCluster) {
-    lan.ok(1, &["ring", "commit", &plan_digest(lan, 1), "--timeout", "60s"]);
+    lan.ok(
+        1,
+        &["ring", "commit", &plan_digest(lan, 1), "--timeout", "60s"],
+    );
     lan.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 

@@ -13,14 +13,14 @@ use quorate_core::{
         api::{Moment, Output, RequestId},
         event::Event,
     },
-    message::{TrafficClass, Message, Principal, ReplicaState, Role},
+    message::{Message, Principal, ReplicaState, Role, TrafficClass},
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, Node, Options, StoredRing},
     storage::identity,
 };
 use quorate_gossip::{Config, Instant};
-use quorate_ring::{RingDecodeError, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring};
-use quorate_store::{Durability, MemoryEngine, CommitWorker};
+use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingDecodeError};
+use quorate_store::{CommitWorker, Durability, MemoryEngine};
 use quorate_wire::{BucketOptions, IndexInfo, Mode, Request, Response};
 
 use crate::requests::{self, BUCKETS, NOW_MS};
@@ -184,7 +184,8 @@ impl MemoryCluster {
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Send {
-                    class: TrafficClass::Data, ..
+                    class: TrafficClass::Data,
+                    ..
                 } if self.isolated.is_some() => {}
                 Output::Send { to, message, .. } => {
                     if let Message::Fetched { reply, .. } = &message
@@ -192,7 +193,9 @@ impl MemoryCluster {
                     {
                         self.largest_record = self.largest_record.max(record.len());
                     }
-                    let to = NODE_NAMES.iter().position(|name| NodeId::of_name(name) == to);
+                    let to = NODE_NAMES
+                        .iter()
+                        .position(|name| NodeId::of_name(name) == to);
                     self.network
                         .extend(to.map(|to| InFlightMessage { from, to, message }));
                 }
@@ -219,7 +222,9 @@ fn start_node(name: &str, limits: &Limits) -> Node {
     let me = NodeId::of_name(name);
     let (identity, _) =
         identity::for_startup(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
-    let read = |key| Ok::<_, RingDecodeError>((key == META_CONFIG_KEY).then(|| INITIAL_CONFIG.to_bytes().into()));
+    let read = |key| {
+        Ok::<_, RingDecodeError>((key == META_CONFIG_KEY).then(|| INITIAL_CONFIG.to_bytes().into()))
+    };
     let options = Options {
         me,
         initial_ring: Arc::new(Ring::clone(&INITIAL_CONFIG.ring)),

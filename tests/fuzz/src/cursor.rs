@@ -12,7 +12,9 @@ use quorate_core::{
         scan::{ScanOrder, StoreRange},
     },
 };
-use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, QueryRange, Request, Response};
+use quorate_wire::{
+    ErrorCode, FeedRequest, KeysRequest, QueryRange, QueryRequest, Request, Response,
+};
 
 use crate::{
     cluster::{INITIAL_CONFIG, MemoryCluster},

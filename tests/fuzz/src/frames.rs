@@ -99,7 +99,9 @@ pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
         .network
         .front()
         .map_or((1, 0), |next| (next.from, next.to));
-    cluster.network.push_front(InFlightMessage { from, to, message });
+    cluster
+        .network
+        .push_front(InFlightMessage { from, to, message });
     if let Some(response) = cluster.try_await_response() {
         encode_response(&response);
     }

@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER;
 use quorate_core::{
     cluster::buckets::Catalogue,
     message::Message,
-    storage::{BucketId, RecordKey, format, chunks},
+    storage::{BucketId, RecordKey, chunks, format},
 };
 use quorate_harness::workspace;
 use quorate_ring::ClusterConfig;

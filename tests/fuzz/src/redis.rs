@@ -7,9 +7,9 @@ use quorate_harness::workspace;
 use quorate_redis::{
     Env,
     command::{COMMANDS, find},
-    rdb::{SnapshotEntry, SnapshotReader, ImportTarget},
-    resp::{Encoder, Parser, Reply, Argv},
-    script::{ScriptCall, Script},
+    rdb::{ImportTarget, SnapshotEntry, SnapshotReader},
+    resp::{Argv, Encoder, Parser, Reply},
+    script::{Script, ScriptCall},
     value::{KeyState, Value},
 };
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_wire::{
     AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, CredentialId,
     ExplainRequest, FeedPart, FeedRequest, GetRequest, Grant, IndexInfo, KeysRequest,
-    MaintenanceRequest, Mode, QueryRequest, QueryRange, Request, RingRequest, QuerySource, StagedChange,
-    Subject, WithTimeout, UpdateKind, WaitRequest, WatchedRead, WriteRequest,
+    MaintenanceRequest, Mode, QueryRange, QueryRequest, QuerySource, Request, RingRequest,
+    StagedChange, Subject, UpdateKind, WaitRequest, WatchedRead, WithTimeout, WriteRequest,
 };
 
 /// When every input arrives, in Unix milliseconds.
@@ -135,7 +135,12 @@ pub(crate) fn samples() -> Vec<Request> {
 /// The blind put leaves a conflict.
 fn document_writes() -> [Request; 4] {
     [
-        (3, "f", UpdateKind::Patch, r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#),
+        (
+            3,
+            "f",
+            UpdateKind::Patch,
+            r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#,
+        ),
         (4, "f", UpdateKind::Set, r#"{"a":1,"d":null}"#),
         (5, "f", UpdateKind::Patch, r#"{"a":{"b":null}}"#),
         (6, "d", UpdateKind::Patch, r#"{"a":{"b":null}}"#),

@@ -92,9 +92,15 @@ fn restore_skips_expired_values() {
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
-    let printed = dev.text_command(&["restore", "b", "--merge"]).output().unwrap();
+    let printed = dev
+        .text_command(&["restore", "b", "--merge"])
+        .output()
+        .unwrap();
     let printed = String::from_utf8(printed.stdout).unwrap();
-    assert!(printed.contains("nothing was restored: all 1 keys"), "{printed}");
+    assert!(
+        printed.contains("nothing was restored: all 1 keys"),
+        "{printed}"
+    );
     assert_eq!(
         dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
         1
@@ -186,8 +192,16 @@ fn restore_keeps_bucket_settings_and_may_exceed_sibling_limit() {
 fn import_fails_on_unclosed_quote_or_dropped_bucket() {
     let dev = DevCluster::shared_with_bucket("quotes");
     let table = ["import", "quotes", "-", "--format=csv", "--key=id"];
-    assert!(dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"").status.success());
-    assert!(!dev.run_with_stdin(&table, b"id,v\n1,\"a\n2,b\n").status.success());
+    assert!(
+        dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"")
+            .status
+            .success()
+    );
+    assert!(
+        !dev.run_with_stdin(&table, b"id,v\n1,\"a\n2,b\n")
+            .status
+            .success()
+    );
     assert_eq!(export(&dev, "quotes").len(), 1);
 
     dev.ok(&["bucket", "create", "day"]);

@@ -13,11 +13,13 @@ use serde_json::{Value, json};
 /// Key pairs from `age-keygen`, which protect nothing.
 const ANNA_PUBLIC: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
 #[cfg(feature = "encryption")]
-const ANNA_SECRET: &str = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
+const ANNA_SECRET: &str =
+    "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
 #[cfg(feature = "encryption")]
 const BO_PUBLIC: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305eqrs7zmc";
 #[cfg(feature = "encryption")]
-const BO_SECRET: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
+const BO_SECRET: &str =
+    "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
 
 /// Runs a command that must fail, say `why`, and print no escape character.
 #[track_caller]
@@ -151,7 +153,11 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     let path = |name: &str| dev.dir.path().join(name);
     fs::write(path("anna"), format!("# a comment\n{ANNA_SECRET}\n")).unwrap();
     fs::write(path("bo"), BO_SECRET).unwrap();
-    fs::write(path("both"), format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n")).unwrap();
+    fs::write(
+        path("both"),
+        format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n"),
+    )
+    .unwrap();
     fs::write(path("nobody"), "# a comment\n").unwrap();
     dev.ok(&words("bucket create slow --r 3"));
     dev.ok(&words("put slow k v --w 3"));

@@ -1,6 +1,6 @@
 //! Documents on the command line, over HTTP, and in exports and backups. The parts share one cluster.
 
-use quorate_harness::{DevCluster, parse_output, http::HttpClient, cli_output::stdout_of, words};
+use quorate_harness::{DevCluster, cli_output::stdout_of, http::HttpClient, parse_output, words};
 use serde_json::json;
 
 const MERGE_PATCH: (&str, &str) = (
@@ -84,7 +84,8 @@ fn patch_over_http(dev: &DevCluster) {
         let unchanged = [MERGE_PATCH, ("If-Match", first.header("etag").unwrap())];
         for status in [200, 412] {
             assert_eq!(
-                web.request("PATCH", &path, &unchanged, br#"{"b":2}"#).status,
+                web.request("PATCH", &path, &unchanged, br#"{"b":2}"#)
+                    .status,
                 status
             );
         }
@@ -125,7 +126,10 @@ fn import_values(dev: &DevCluster) {
     import("--format csv --number n --swap", "id,n\n1,1.10\n")
         .result()
         .unwrap();
-    assert_eq!(stdout_of(dev, "get copy 1 --value"), r#"{"id":"1","n":1.10}"#);
+    assert_eq!(
+        stdout_of(dev, "get copy 1 --value"),
+        r#"{"id":"1","n":1.10}"#
+    );
 }
 
 /// Patches with the same context are concurrent.
@@ -168,7 +172,10 @@ fn show_conflicts(dev: &DevCluster) {
         .chain(["export users", "feed users --until-current"])
     {
         assert_has_conflicts(&dev.output(&words(read)).stdout);
-        assert_has_conflicts(&dev.run_with_stdin(&["shell"], format!("{read}\n").as_bytes()).stdout);
+        assert_has_conflicts(
+            &dev.run_with_stdin(&["shell"], format!("{read}\n").as_bytes())
+                .stdout,
+        );
     }
     let web = HttpClient::new(dev, 2);
     for path in [

@@ -31,7 +31,10 @@ fn wait_for_condition(dev: &DevCluster, number: u16, condition: &str, is_ready: 
         (503, "-CLUSTERDOWN use another node")
     };
     wait_until("the health check agrees", || {
-        HttpClient::new(dev, number).get("/health/ready", &[]).status == status
+        HttpClient::new(dev, number)
+            .get("/health/ready", &[])
+            .status
+            == status
     });
     wait_until(reply, || {
         RedisClient::open(dev, number)

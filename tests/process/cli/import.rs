@@ -6,7 +6,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{DevCluster, CliResult, parse_output, cli_output::json_lines, words};
+use quorate_harness::{CliResult, DevCluster, cli_output::json_lines, parse_output, words};
 use serde_json::json;
 
 const RDB_SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");
@@ -176,7 +176,10 @@ fn rdb_import_converts_hashes_to_documents() {
             "{json}"
         );
         let got = dev.output(&["get", bucket, "hash:small", "--value"]);
-        assert_eq!(parse_output(&got).json, json!({ "born": "1815", "name": "Ada" }));
+        assert_eq!(
+            parse_output(&got).json,
+            json!({ "born": "1815", "name": "Ada" })
+        );
     }
 }
 
@@ -242,7 +245,10 @@ fn rdb_import_preserves_redis_types_and_expiry() {
     assert_eq!(left_out.collect::<serde_json::Value>(), expected);
     assert_eq!(json["left_out"][0]["examples"], json!(["stream"]));
     assert_eq!(import_file(RDB_SNAPSHOT, &["redis-1"]).json["failed"], 0);
-    assert_eq!(import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit, 0);
+    assert_eq!(
+        import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit,
+        0
+    );
 
     for (database, command, response) in [
         (0, "GET string", "hello"),

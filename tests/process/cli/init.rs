@@ -16,7 +16,8 @@ use quorate_harness::{
 use quorate_server::read_config;
 use tempfile::TempDir;
 
-const ALL_TLS_DIRS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
+const ALL_TLS_DIRS: &str =
+    "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
 
 /// Three nodes from `quorate init`. Dropping this kills them.
 struct InitCluster {
@@ -170,7 +171,8 @@ fn rotate(cluster: &InitCluster, step: &str, client: &str) -> Vec<String> {
                 let key = format!("{client}-{}", keys.len());
                 let node = keys.len() % 3 + 1;
                 let node = cluster.ports.quic(node.try_into().unwrap());
-                let put = cluster.run_as(client, &format!("--node {node} --pin put default {key} v"));
+                let put =
+                    cluster.run_as(client, &format!("--node {node} --pin put default {key} v"));
                 assert_eq!(put.exit, 0, "{key}: {}", put.json);
                 keys.push(key);
                 written.fetch_add(1, SeqCst);
@@ -220,7 +222,10 @@ fn ca_and_token_secret_rotate_under_load() {
     cluster.serve();
     let replace = format!("put default cart tea --w 3 --context {}", before.context());
     cluster.run_as("cluster", &replace).result().unwrap();
-    assert_eq!(cluster.run_as("cluster", "get default cart").values(), ["tea"]);
+    assert_eq!(
+        cluster.run_as("cluster", "get default cart").values(),
+        ["tea"]
+    );
     let listed = cluster.run_as("cluster", "keys default").json;
     for key in keys {
         assert!(

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use quorate_harness::{DevCluster, CliResult, Ports, parse_output, quorate_in, run_in, wait_until};
+use quorate_harness::{CliResult, DevCluster, Ports, parse_output, quorate_in, run_in, wait_until};
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -1,6 +1,6 @@
 //! Collections and indexes on the command line and in imports.
 
-use quorate_harness::{DevCluster, parse_output, cli_output::json_lines, words};
+use quorate_harness::{DevCluster, cli_output::json_lines, parse_output, words};
 use serde_json::json;
 
 #[test]
@@ -22,7 +22,10 @@ fn numeric_index_reports_skipped_values_until_reimport() {
     dev.ok(&words("index create cards by-card /card --number"));
     let built = dev.ok(&words("index wait cards by-card")).json;
     assert_eq!(built["skipped"], json!({ "count": 4, "exact": true }));
-    let found = dev.text_command(&words("find cards by-card")).output().unwrap();
+    let found = dev
+        .text_command(&words("find cards by-card"))
+        .output()
+        .unwrap();
     assert!(found.stdout.is_empty());
     assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
 

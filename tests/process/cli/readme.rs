@@ -211,6 +211,14 @@ fn client_readme_examples_match_doctests() {
 
 #[test]
 fn ellipsis_in_expected_output_matches_any_text() {
-    assert!(matches_pattern("abc", "a…c") && matches_pattern("abc", "…") && matches_pattern("abc", "ab…"));
-    assert!(!matches_pattern("abc", "a…b") && !matches_pattern("abc", "b…") && !matches_pattern("abc", "ab"));
+    assert!(
+        matches_pattern("abc", "a…c")
+            && matches_pattern("abc", "…")
+            && matches_pattern("abc", "ab…")
+    );
+    assert!(
+        !matches_pattern("abc", "a…b")
+            && !matches_pattern("abc", "b…")
+            && !matches_pattern("abc", "ab")
+    );
 }

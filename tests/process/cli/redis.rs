@@ -13,7 +13,11 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use crate::http::tls::install_certificate;
 
 /// Sends a command to the first node, and returns the first line of the answer.
-fn call_over_tls(dev: &DevCluster, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
+fn call_over_tls(
+    dev: &DevCluster,
+    client: &Arc<ClientConfig>,
+    command: &str,
+) -> io::Result<String> {
     let tls = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(dev.ports.redis(1))?);
     write!(stream, "AUTH {}\r\n{command}\r\n", dev.token())?;
@@ -72,7 +76,10 @@ fn redis_database_creation_needs_admin_and_uses_three_replicas() {
     for (role, command) in [("read", "GET k"), ("read", "DBSIZE"), ("write", "SET k v")] {
         let rejection = ask(role, command);
         assert!(rejection.starts_with("-NOPERM"), "{rejection}");
-        assert!(rejection.contains("quorate bucket create redis"), "{rejection}");
+        assert!(
+            rejection.contains("quorate bucket create redis"),
+            "{rejection}"
+        );
     }
     dev.fails(2, "unknown_bucket", &["bucket", "show", "redis"]);
     assert_eq!(ask("admin", "GET k"), "$-1");

@@ -4,7 +4,9 @@
 
 use std::{fs, path::Path, process::Command};
 
-use quorate_harness::{DevCluster, http::HttpClient, cli_output::export, redis::RedisClient, wait_until, words};
+use quorate_harness::{
+    DevCluster, cli_output::export, http::HttpClient, redis::RedisClient, wait_until, words,
+};
 use serde_json::{Value, json};
 
 const NODES: u16 = 4;

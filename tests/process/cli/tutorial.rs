@@ -11,7 +11,7 @@ use std::{
 
 use quorate_harness::{DevCluster, bash, http::metrics, wait_until, words};
 
-use super::readme::{ConsoleStep, run_steps, matches_pattern, parse_steps};
+use super::readme::{ConsoleStep, matches_pattern, parse_steps, run_steps};
 
 const TUTORIAL: &str = include_str!("../../../node/docs/tutorial.md");
 
@@ -131,7 +131,9 @@ impl<'a> TutorialRunner<'a> {
                 let keys = dev.output(&["keys", "bench"]).stdout;
                 String::from_utf8_lossy(&keys).lines().count() >= 500
             });
-            run_steps(dev.dir.path(), None, &commands, |command| self.expand_command(command));
+            run_steps(dev.dir.path(), None, &commands, |command| {
+                self.expand_command(command)
+            });
         });
     }
 }
@@ -141,7 +143,14 @@ fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
     let pages: String = nodes.iter().map(|node| metrics(dev, *node)).collect();
     let samples = pages.lines().filter(|line| line.starts_with(name));
     samples
-        .map(|line| json_line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
+        .map(|line| {
+            json_line
+                .rsplit_once(' ')
+                .unwrap()
+                .1
+                .parse::<u64>()
+                .unwrap()
+        })
         .sum()
 }
 

@@ -29,7 +29,8 @@ fn nodes_connect_via_saved_address_when_dns_fails() {
     fs::write(path("db1/data/net.addresses"), saved).unwrap();
 
     let _nodes = [1, 2].map(|n| {
-        let mut serve = dev.text_command(&["serve", "--config", &format!("cluster/db{n}/node.toml")]);
+        let mut serve =
+            dev.text_command(&["serve", "--config", &format!("cluster/db{n}/node.toml")]);
         KillOnDrop(serve.stderr(Stdio::null()).spawn().unwrap())
     });
     wait_until("db2 has saved the address from which db1 connects", || {

@@ -4,7 +4,7 @@ use std::thread;
 
 use quorate_harness::{
     DevCluster,
-    redis::{RedisClient, has_prefix, encode},
+    redis::{RedisClient, encode, has_prefix},
     wait_until, words,
 };
 use serde_json::{Value, json};
@@ -36,8 +36,14 @@ fn bucket_drop_invalidates_watch_and_scan_cursor() {
     dev.ok(&words("bucket drop redis --yes"));
     dev.ok(&words("bucket create redis --mode strong"));
     assert_eq!(other.call("SET 0 new"), "+OK");
-    assert_eq!(last_reply(&mut present, "MULTI, SET 0 x, EXEC"), Value::Null);
-    assert_eq!(last_reply(&mut absent, "MULTI, SET none x, EXEC"), Value::Null);
+    assert_eq!(
+        last_reply(&mut present, "MULTI, SET 0 x, EXEC"),
+        Value::Null
+    );
+    assert_eq!(
+        last_reply(&mut absent, "MULTI, SET none x, EXEC"),
+        Value::Null
+    );
     assert!(has_prefix(&other.call(&scan), "-ERR invalid cursor"));
 }
 
@@ -78,7 +84,11 @@ fn pipelined_writes_apply_in_order() {
         });
         while !writing.is_finished() {
             if let Value::String(round) = reader.call("GET pointer") {
-                assert_eq!(reader.call(&format!("EXISTS document{round}")), 1, "{round}");
+                assert_eq!(
+                    reader.call(&format!("EXISTS document{round}")),
+                    1,
+                    "{round}"
+                );
             }
         }
     });

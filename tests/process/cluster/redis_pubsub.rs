@@ -29,7 +29,10 @@ fn published_messages_reach_all_nodes_in_order() {
         json!([">", "ssubscribe", "orders", 1])
     );
     assert_eq!(old.call("PING hello"), json!(["pong", "hello"]));
-    assert!(has_prefix(&old.call("ECHO no"), "-ERR Can't execute 'echo'"));
+    assert!(has_prefix(
+        &old.call("ECHO no"),
+        "-ERR Can't execute 'echo'"
+    ));
     assert_eq!(new.call("PUBSUB NUMPAT"), 1);
 
     // Small messages do not overtake large ones, and equal messages all arrive.

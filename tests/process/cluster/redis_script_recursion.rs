@@ -2,7 +2,7 @@
 
 use quorate_harness::{
     DevCluster,
-    redis::{RedisClient, has_prefix, encode},
+    redis::{RedisClient, encode, has_prefix},
 };
 use serde_json::Value;
 

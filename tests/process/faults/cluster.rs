@@ -1,24 +1,24 @@
 //! Clients of the library and Redis clients, while nodes are killed, paused, moved and restored.
 
+mod address_change;
+mod client_library;
 mod counters;
 mod data_directories;
+mod delayed_writes;
 #[cfg(feature = "rocksdb")]
 mod engines;
 mod examples;
-mod delayed_writes;
-mod client_library;
+mod feed_mirror;
 mod linearizability;
 mod machine_replacement;
-mod request_batching;
-mod feed_mirror;
-mod address_change;
-mod ring_change_failover;
 mod redis;
 mod redis_bounds;
+mod redis_contention;
 mod redis_failover;
 mod redis_pagination;
-mod redis_contention;
 mod redis_writes;
+mod request_batching;
+mod ring_change_failover;
 mod rolling_restart;
 mod salvage;
 mod sites;
@@ -35,8 +35,9 @@ use std::{
 
 use quorate_client::{ErrorCode, Got};
 use quorate_harness::{
-    DevCluster, on_each_engine, wait_until, wait_until_async,
-    checked_writers::{sleep_during_fault, check_durability, with_writers},
+    DevCluster,
+    checked_writers::{check_durability, sleep_during_fault, with_writers},
+    on_each_engine, wait_until, wait_until_async,
 };
 
 on_each_engine!(acked_writes_survive_killing_all_nodes_at_once);

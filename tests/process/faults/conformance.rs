@@ -183,7 +183,8 @@ impl<'a> LibraryRunner<'a> {
             Driver::Rust(driver) => self.runtime.block_on(driver.execute(verb, args)),
             Driver::Subprocess(program) => program.call(&json!([verb, args.to_json()]).to_string()),
         };
-        self.last_fields.extend(response.as_object().unwrap().clone());
+        self.last_fields
+            .extend(response.as_object().unwrap().clone());
         response
     }
 

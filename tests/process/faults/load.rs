@@ -1,9 +1,9 @@
 //! The load generator with faults, ring changes under load, and the memory limit of a node.
 
-mod churn;
-mod memory;
 mod bench_peers;
 mod bench_quorums;
+mod churn;
+mod memory;
 
 use quorate_harness::DevCluster;
 

@@ -2,8 +2,8 @@
 //!
 //! One replica of every key stays intact, so no case may lose an acknowledged write.
 
-mod workload;
 mod disk_faults;
+mod workload;
 
 use std::{fs, thread, time::Duration};
 
@@ -11,11 +11,11 @@ use quorate_harness::{DevCluster, cli_output::stdout_of, wait_until, words};
 use serde_json::{Value, json};
 
 use self::{
+    disk_faults::{Fault, FaultyDisk},
     workload::{
         Availability::{Optional, Required},
         Workload,
     },
-    disk_faults::{FaultyDisk, Fault},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +149,12 @@ fn run(fault: Fault, state: State, engine: &str) {
 }
 
 /// Injects the fault, and puts the cluster into the state, so that the two overlap.
-fn inject_fault_in_state(dev: &DevCluster, disks: &mut [FaultyDisk<'_>], fault: Fault, state: State) {
+fn inject_fault_in_state(
+    dev: &DevCluster,
+    disks: &mut [FaultyDisk<'_>],
+    fault: Fault,
+    state: State,
+) {
     if state == State::Joining {
         dev.ok(&words("dev add"));
         dev.retry(&words("ring stage join n4"));

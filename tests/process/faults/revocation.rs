@@ -73,7 +73,9 @@ async fn revoked_certificate_loses_connections_even_after_renewal() {
         &words("access revoke --cert quorate-dev/client/client.pem --yes --timeout 2s"),
     );
     let printed = failed.json.to_string();
-    let (before, _) = printed.split_once("\\\" to revoked_tokens").expect(&printed);
+    let (before, _) = printed
+        .split_once("\\\" to revoked_tokens")
+        .expect(&printed);
     let id = before.rsplit('"').next().unwrap();
     let file = dev.path("node1/node.toml");
     let text = fs::read_to_string(&file).unwrap();

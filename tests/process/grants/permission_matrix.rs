@@ -15,9 +15,9 @@ use quorate_harness::{
 };
 use quorate_wire::{
     AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorCode,
-    ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRequest, QueryRange,
-    Request, Response, RingRequest, QuerySource, StagedChange, Subject, WithTimeout, WaitRequest, WatchedRead,
-    WriteRequest,
+    ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRange,
+    QueryRequest, QuerySource, Request, Response, RingRequest, StagedChange, Subject, WaitRequest,
+    WatchedRead, WithTimeout, WriteRequest,
 };
 
 use self::Permission::{Admin, Login, Public, Read, ReadAll, Write, WriteAll};
@@ -386,7 +386,10 @@ fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
             .find(|(_, names)| words(names).contains(&name));
         let (required, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
         let arguments = ["redis", "a", "b", "c", "d"][..count - 1].join(" ");
-        (*required, format!("{name} {arguments}").trim_end().to_owned())
+        (
+            *required,
+            format!("{name} {arguments}").trim_end().to_owned(),
+        )
     };
     admin
         .call("COMMAND")
@@ -397,7 +400,13 @@ fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
         .collect()
 }
 
-fn check_redis(dev: &DevCluster, token: &str, user: &str, rights: &[Permission], rows: &[(Permission, String)]) {
+fn check_redis(
+    dev: &DevCluster,
+    token: &str,
+    user: &str,
+    rights: &[Permission],
+    rows: &[(Permission, String)],
+) {
     let rejection = if rights.contains(&Login) {
         format!("-NOPERM User {user} ")
     } else {

@@ -72,8 +72,7 @@ impl StepArgs {
         for part in parts {
             let (times, entry) = part.trim().split_once(" times ").unwrap_or(("1", part));
             for number in 0..times.parse::<usize>().unwrap() {
-                args
-                    .batch_entries
+                args.batch_entries
                     .push(Self::parse(&entry.replace('%', &number.to_string())));
             }
         }
@@ -89,13 +88,21 @@ impl StepArgs {
     /// Returns true if these terms describe `response`.
     pub fn matches(&self, response: &Value) -> bool {
         let outcome = response["error"].as_str().unwrap_or("ok");
-        let batch_entries = response["entries"].as_array().map_or(&[][..], Vec::as_slice);
-        outcome == self.positional.first().and_then(Value::as_str).unwrap_or("ok")
+        let batch_entries = response["entries"]
+            .as_array()
+            .map_or(&[][..], Vec::as_slice);
+        outcome
+            == self
+                .positional
+                .first()
+                .and_then(Value::as_str)
+                .unwrap_or("ok")
             && (response["maybe_applied"] == true) == (outcome == "unknown_outcome")
-            && self
-                .options
-                .iter()
-                .all(|(name, expected)| response.get(name).is_some_and(|actual| value_matches(expected, actual)))
+            && self.options.iter().all(|(name, expected)| {
+                response
+                    .get(name)
+                    .is_some_and(|actual| value_matches(expected, actual))
+            })
             && self.batch_entries.len() == batch_entries.len()
             && self
                 .batch_entries
@@ -110,5 +117,7 @@ fn value_matches(expected: &Value, actual: &Value) -> bool {
         return expected == actual;
     };
     let range = low.parse::<u64>().map_or(0, |low| low + 1)..high.parse().unwrap_or(u64::MAX);
-    actual.as_u64().is_some_and(|number| range.contains(&number))
+    actual
+        .as_u64()
+        .is_some_and(|number| range.contains(&number))
 }

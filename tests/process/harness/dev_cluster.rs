@@ -15,10 +15,10 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::{
-    command::{CliResult, parse_output, isolated_command, quorate_in, words},
+    binaries::quorate_bench,
+    command::{CliResult, isolated_command, parse_output, quorate_in, words},
     http::HttpClient,
     ports::Ports,
-    binaries::quorate_bench,
     wait::{WAIT_MAX, wait_until, wait_until_async},
     watchdog::Watchdog,
 };
@@ -279,7 +279,11 @@ impl DevCluster {
     pub fn fails(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
         let result = self.run(args);
         let json = &result.json;
-        assert_eq!((result.exit, result.code()), (exit, code), "{args:?}: {json}");
+        assert_eq!(
+            (result.exit, result.code()),
+            (exit, code),
+            "{args:?}: {json}"
+        );
         let message = json["error"]["message"].as_str();
         assert!(message.is_some_and(|text| text.len() > 10), "{json}");
         result

@@ -12,26 +12,27 @@
     reason = "anything unexpected fails the test"
 )]
 
-pub mod conformance_cases;
+mod binaries;
+pub mod checked_writers;
+pub mod cli_output;
 mod command;
+pub mod conformance_cases;
 mod dev_cluster;
 pub mod embedded_cluster;
-mod engines;
 pub mod engine_files;
+mod engines;
 pub mod http;
-pub mod cli_output;
 mod ports;
-mod binaries;
 pub mod redis;
 mod wait;
 mod watchdog;
-pub mod checked_writers;
 
+pub use binaries::{example, quorate, quorate_bench, workspace};
 pub use command::{
-    JsonRepl, CliResult, bash, copy_dir, parse_output, files_containing, quorate_in, run_in, signal, spawn, words,
+    CliResult, JsonRepl, bash, copy_dir, files_containing, parse_output, quorate_in, run_in,
+    signal, spawn, words,
 };
 pub use dev_cluster::{DevCluster, print_log_tail};
 pub use engines::DEFAULT_ENGINE;
 pub use ports::Ports;
-pub use binaries::{example, quorate, quorate_bench, workspace};
 pub use wait::{PollResult, WAIT_MAX, wait_for_forks, wait_until, wait_until_async};

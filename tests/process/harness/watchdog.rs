@@ -7,7 +7,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use crate::{command::isolated_command, binaries::quorate};
+use crate::{binaries::quorate, command::isolated_command};
 
 /// A shell that reads from a pipe, which the kernel closes when the test process ends. The shell then stops
 /// the nodes and deletes their directory. Dropping the watchdog cancels it.

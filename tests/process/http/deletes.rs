@@ -22,7 +22,9 @@ fn delete_without_context_removes_value_or_is_rejected() {
         for blind in [false, true] {
             let single = || web.delete(&format!("{path}?blind={blind}"), &[]).json();
             let batch = || {
-                web.send_in_batch(&json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }))
+                web.send_in_batch(
+                    &json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }),
+                )
             };
             let command = || dev.run(&words(&format!("delete {mode} k"))).json;
             let ways = [&single as &dyn Fn() -> _, &batch, &command];

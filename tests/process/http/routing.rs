@@ -84,7 +84,10 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
     assert_eq!(rejected.status, 421);
     assert_eq!(rejected.code(), "wrong_site");
     assert_eq!(rejected.header("x-quorate-site"), Some("eu"));
-    assert_eq!(rejected.header("access-control-allow-origin"), Some(SHOP_ORIGIN));
+    assert_eq!(
+        rejected.header("access-control-allow-origin"),
+        Some(SHOP_ORIGIN)
+    );
     assert_eq!(
         web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
         404

@@ -55,7 +55,8 @@ fn one_port_serves_http_and_https_and_reloads_certificate() {
     let dev = DevCluster::with_nodes(1);
     let plain = HttpClient::new(&dev, 1);
     assert_eq!(plain.put("/kv/default/k", b"v", &[]).status, 200);
-    let authority = client_config_trusting(CertificateDer::from_pem_file(dev.path("ca/ca.pem")).unwrap());
+    let authority =
+        client_config_trusting(CertificateDer::from_pem_file(dev.path("ca/ca.pem")).unwrap());
     assert_eq!(
         get(&dev, &authority, "127.0.0.1").unwrap(),
         "HTTP/1.1 200 OK"

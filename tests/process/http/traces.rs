@@ -102,7 +102,8 @@ fn forwarded_request_has_span_for_each_replica() {
         let unsampled = traceparent(7).replace("-01", "-00");
         for header in ["00-8-9-01", "nonsense", &unsampled, &traceparent(trace)] {
             wait_until("the request succeeds", || {
-                let response = web.request(method, &path, &[("traceparent", header)], body.as_bytes());
+                let response =
+                    web.request(method, &path, &[("traceparent", header)], body.as_bytes());
                 response.status <= 300
             });
         }

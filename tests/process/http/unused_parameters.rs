@@ -25,7 +25,10 @@ fn check_every_route(web: &HttpClient) {
             let case = format!("{method} {path}");
             let response = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
             assert_rejected(&response.json(), "dry_run", &case);
-            let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
+            let with_body = || {
+                web.request(&method, &path, &[], br#"{"dry_run": true}"#)
+                    .json()
+            };
             if operation["requestBody"].is_null() {
                 assert_rejected(&with_body(), "body", &case);
             } else if operation["requestBody"]["content"]["application/json"].is_object() {

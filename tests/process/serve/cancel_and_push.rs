@@ -47,11 +47,13 @@ async fn node_pushes_new_ring_to_clients() {
     let mut operator = cluster.client(0, Role::Admin).await;
     // The first ring change of a new cluster would make the plan obsolete.
     super::wait_for_readiness(&cluster, 200).await;
-    let mut ask =
-        async |request: RingRequest| match operator.call(&request.with_timeout(super::TIMEOUT_MS)).await {
-            Response::Error(error) => panic!("{error:?}"),
-            response => response,
-        };
+    let mut ask = async |request: RingRequest| match operator
+        .call(&request.with_timeout(super::TIMEOUT_MS))
+        .await
+    {
+        Response::Error(error) => panic!("{error:?}"),
+        response => response,
+    };
     let node = "n1".to_owned();
     ask(RingRequest::Stage(StagedChange::Weight { node, weight: 3 })).await;
     let Response::Plan(plan) = ask(RingRequest::Plan).await else {
@@ -63,7 +65,9 @@ async fn node_pushes_new_ring_to_clients() {
         force: None,
     })
     .await;
-    listener.wait_for_ring(|ring| ring.members()[0].weight == 3).await;
+    listener
+        .wait_for_ring(|ring| ring.members()[0].weight == 3)
+        .await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_core::message::{Message as Carrier, wire};
-use quorate_gossip::{Config, Event, Gossip, Instant, Message, Output, MemberState};
+use quorate_gossip::{Config, Event, Gossip, Instant, MemberState, Message, Output};
 use quorate_ring::{NodeId, NodeUuid};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
@@ -52,7 +52,14 @@ impl GossipWorld {
             let process = (NodeUuid::new(at as u128 + 1), 1);
             let peers = (0..count).map(node_id);
             let seed = seed * 1_000 + at as u64;
-            Gossip::new(config.clone(), node_id(at), process, peers, seed, Instant::START)
+            Gossip::new(
+                config.clone(),
+                node_id(at),
+                process,
+                peers,
+                seed,
+                Instant::START,
+            )
         };
         let mut world = Self {
             now: Instant::START,
@@ -114,7 +121,9 @@ impl GossipWorld {
             match event {
                 ScheduledEvent::Wake(at) => self.wake(at),
                 ScheduledEvent::Deliver(from, to, message) => match self.paused.get_mut(&to) {
-                    Some(inbox) if inbox.len() < PAUSED_INBOX_MAX => inbox.push_back((from, message)),
+                    Some(inbox) if inbox.len() < PAUSED_INBOX_MAX => {
+                        inbox.push_back((from, message))
+                    }
                     Some(_) => {}
                     None => self.deliver(from, to, message),
                 },
@@ -178,7 +187,10 @@ impl GossipWorld {
                     if self.starved.contains(&node_index(to)) {
                         delay *= 1_000;
                     }
-                    self.schedule(self.now + delay, ScheduledEvent::Deliver(by, node_index(to), message));
+                    self.schedule(
+                        self.now + delay,
+                        ScheduledEvent::Deliver(by, node_index(to), message),
+                    );
                 }
             }
         }

@@ -139,11 +139,17 @@ impl World {
         let request = self.bucket_changes.random_change(n);
         let call = Call::BucketChange(self.bucket_changes.change_id);
         let client = self.options.workload.clients;
-        let attempt = self.workload.attempt(client, target, TIMEOUT, call, request);
+        let attempt = self
+            .workload
+            .attempt(client, target, TIMEOUT, call, request);
         self.send_request(attempt);
     }
 
-    pub(crate) fn check_bucket_change(&mut self, change_id: u32, response: &Response) -> CheckResult {
+    pub(crate) fn check_bucket_change(
+        &mut self,
+        change_id: u32,
+        response: &Response,
+    ) -> CheckResult {
         let oracle = &mut self.bucket_changes.oracle;
         if let Response::Error(error) = response {
             return oracle.check_rejected(change_id, error.code, self.now);

@@ -18,7 +18,7 @@ use crate::{
     options::Options,
     oracle::{
         CheckResult,
-        bulk_loads::{BUCKET, CLIENTS_KEY, KEYS, BulkLoadOracle},
+        bulk_loads::{BUCKET, BulkLoadOracle, CLIENTS_KEY, KEYS},
     },
     world::{Event, World, rng::Rng},
 };
@@ -82,8 +82,11 @@ impl BulkLoadClients {
     /// Returns a key that the load has yet to write, with the name of its contents.
     fn next_missing_key(&self) -> Option<(String, &'static str)> {
         let generation = &self.bulk_load.as_ref()?.contents;
-        let is_missing =
-            |key: &&'static str| !self.acked_writes.contains(&(generation.clone(), Bytes::from(*key)));
+        let is_missing = |key: &&'static str| {
+            !self
+                .acked_writes
+                .contains(&(generation.clone(), Bytes::from(*key)))
+        };
         Some((generation.clone(), KEYS.into_iter().find(is_missing)?))
     }
 
@@ -118,7 +121,9 @@ impl BulkLoadClients {
             (1 | 4, None, to @ Some(_)) => BulkLoadChange::Rollback(to),
             (2, _, Some(_)) | (3 | 5, None, Some(_)) => BulkLoadChange::Rollback(None),
             (6, None, Some(_)) => BulkLoadChange::Swap(self.last_swap_ticket.unwrap_or(0)),
-            (4.., Some(ticket), _) if is_complete => BulkLoadChange::Swap(*self.last_swap_ticket.insert(ticket)),
+            (4.., Some(ticket), _) if is_complete => {
+                BulkLoadChange::Swap(*self.last_swap_ticket.insert(ticket))
+            }
             (4.., Some(ticket), _) => BulkLoadChange::Renew(ticket),
             _ => BulkLoadChange::Begin {
                 source: self.rng.index(2).to_string(),
@@ -144,8 +149,10 @@ impl World {
         if !self.faults_on || !clients.is_on {
             return;
         }
-        self.queue
-            .push(self.now + 1 + clients.rng.exponential(INTERVAL), Event::BulkLoadOp);
+        self.queue.push(
+            self.now + 1 + clients.rng.exponential(INTERVAL),
+            Event::BulkLoadOp,
+        );
         let request = match (clients.rng.index(6), clients.next_missing_key()) {
             _ if clients.next_change <= self.now => {
                 clients.next_change = self.now + SECOND / 4 + clients.rng.exponential(SECOND / 2);

@@ -11,7 +11,7 @@ use crate::{
         history::{OpIndex, OpStatus, index_of},
         workload::CallOutcome,
     },
-    oracle::{Violation, CheckResult, durability::SITE_LOST, exempt_if},
+    oracle::{CheckResult, Violation, durability::SITE_LOST, exempt_if},
     world::{Event, World, rng::Rng},
 };
 
@@ -51,7 +51,8 @@ impl World {
     /// Starts the operator in a quarter of the runs. Its repairs would hide faults of the periodic ones.
     pub(crate) fn plan_convergence(&mut self) {
         if self.convergence.rng.chance(250_000) {
-            self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
+            self.queue
+                .push(self.now + POLL_INTERVAL, Event::PollConvergence);
         }
     }
 
@@ -67,7 +68,10 @@ impl World {
             start: client.wait.needs_repair(),
         };
         let node = client.rng.index(self.processes.len());
-        self.convergence.in_flight = Some((self.send_admin_to(node, request.with_timeout(3_000)), self.now));
+        self.convergence.in_flight = Some((
+            self.send_admin_to(node, request.with_timeout(3_000)),
+            self.now,
+        ));
     }
 
     pub(crate) fn on_convergence_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
@@ -75,7 +79,8 @@ impl World {
         let Some((_, sent)) = client.in_flight.take_if(|(open, _)| *open == serial) else {
             return;
         };
-        self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
+        self.queue
+            .push(self.now + POLL_INTERVAL, Event::PollConvergence);
         let [sent, received] = [sent, self.now].map(Duration::from_nanos);
         if let CallOutcome::Response(response, _) = outcome
             && let Response::Maintenance(MaintenanceReply::Repair(report)) = &**response

@@ -17,16 +17,16 @@ use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Limit, Request, Response, UpdateKind, WriteRequest,
 };
 
-use self::set_members::{MemberRead, SetMembers, SET_KEY};
+use self::set_members::{MemberRead, SET_KEY, SetMembers};
 use crate::{
     clients::{
-        ids_and_affinity::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientHabits, ClientOpId},
         workload::{Call, CallOutcome},
     },
     faults::nemesis::Fault,
     options::{OperationMix, Options},
     oracle::{
-        Violation, CheckResult,
+        CheckResult, Violation,
         counter::{self, CounterRead, INCREMENTS_MAX, Increment},
         sets,
     },
@@ -102,7 +102,11 @@ pub(crate) fn key_name(counter: usize) -> String {
 /// Returns the bucket, the key and the sort key of a counter, or of a member.
 fn key_parts(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
     if is_counter {
-        (COUNTER_BUCKET.to_owned(), key_name(number).into(), Bytes::new())
+        (
+            COUNTER_BUCKET.to_owned(),
+            key_name(number).into(),
+            Bytes::new(),
+        )
     } else {
         (
             SET_BUCKET.to_owned(),
@@ -208,7 +212,10 @@ impl World {
         let counter = clients.in_use[position];
         let any = clients.rng.index(clients.counters.len());
         let (action, request) = match OperationMix::new(&self.options).draw(&mut clients.rng, 40) {
-            0..6 => (CounterAction::Read(counter), self.counter_get(true, counter)),
+            0..6 => (
+                CounterAction::Read(counter),
+                self.counter_get(true, counter),
+            ),
             6..10 => (CounterAction::Read(any), self.counter_get(true, any)),
             10..14 => self.random_member_read(position),
             14 if !clients.recent_reads.is_empty() => {
@@ -319,7 +326,9 @@ impl World {
             let id = *operation.id.get_or_insert_with(begin);
             id.apply_to(write, operation.attempts > 0);
             clients.ops_by_id.insert(id.id, op);
-            clients.members.record_op_id(&operation.action, &write.op_id);
+            clients
+                .members
+                .record_op_id(&operation.action, &write.op_id);
         }
         operation.attempts += 1;
         if let CounterAction::Increment(counter, k) = operation.action {
@@ -340,7 +349,9 @@ impl World {
 
     /// Lets a client repeat a write that has failed, and sometimes one that has not.
     pub(crate) fn on_counter_outcome(&mut self, op: usize, outcome: &CallOutcome) {
-        self.counters.callers.on_response(op % CLIENTS, outcome.response());
+        self.counters
+            .callers
+            .on_response(op % CLIENTS, outcome.response());
         let operation = &self.counters.operations[op];
         let work = &self.options.workload;
         let is_written = |response: &Response| matches!(response, Response::Written(_));
@@ -604,7 +615,10 @@ impl World {
         let mut open: Vec<usize> = (0..self.counters.counters.len()).collect();
         for _ in 0..30 {
             let read = |counter: &usize| {
-                self.begin_counter_op(CounterAction::Read(*counter), self.counter_get(true, *counter))
+                self.begin_counter_op(
+                    CounterAction::Read(*counter),
+                    self.counter_get(true, *counter),
+                )
             };
             let mut reads = open.iter().map(read).collect::<Vec<_>>().into_iter();
             self.run_until(self.now + SECOND);

@@ -9,19 +9,20 @@ use bytes::Bytes;
 use quorate_core::storage::RecordKey;
 use quorate_ring::Token;
 use quorate_wire::{
-    GetRequest, Name, QueryRequest, QueryRange, Request, Response, QuerySource, UpdateKind, WriteRequest, name,
+    GetRequest, Name, QueryRange, QueryRequest, QuerySource, Request, Response, UpdateKind,
+    WriteRequest, name,
 };
 use serde_json::{Value, json};
 
 use crate::{
     clients::{
-        ids_and_affinity::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientHabits, ClientOpId},
         workload::{Call, CallOutcome},
     },
     options::{OperationMix, Options},
     oracle::{
         documents::{
-            DocumentHistory, CheckedRead, DocumentWrite,
+            CheckedRead, DocumentHistory, DocumentWrite,
             fields::{FieldChanges, Fields},
         },
         linearizability::merge_patch,
@@ -227,7 +228,11 @@ impl DocumentClients {
     }
 
     /// Makes a patch, a put or a delete of `request`.
-    fn random_write(&mut self, document: usize, mut request: WriteRequest) -> (DocumentWrite, Request) {
+    fn random_write(
+        &mut self,
+        document: usize,
+        mut request: WriteRequest,
+    ) -> (DocumentWrite, Request) {
         let number = self.all[document].writes.len();
         let mut patch = random_patch(&mut self.rng, number, 0);
         if self.rng.chance(600_000) {
@@ -258,7 +263,10 @@ impl DocumentClients {
                 self.in_use.retain(|used| *used != document);
             }
             request.blind = read.is_none();
-            return (write(FieldChanges::patch(&Value::Null)), Request::Delete(request));
+            return (
+                write(FieldChanges::patch(&Value::Null)),
+                Request::Delete(request),
+            );
         }
         let mut value = read.map_or(Value::Null, |read| read.view.fields.json.clone());
         if kind < 11 && self.all[document].ttl.is_some() {

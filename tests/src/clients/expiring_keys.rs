@@ -22,7 +22,9 @@ use crate::{
     options::{OperationMix, Options, sites::STRONG_PLACEMENT},
     oracle::{
         Violation,
-        expiry_model::{WriteKind, KeyModel, GUARANTEE, Period, ModelRead, TOLERANCE_MS, ModelWrite},
+        expiry_model::{
+            GUARANTEE, KeyModel, ModelRead, ModelWrite, Period, TOLERANCE_MS, WriteKind,
+        },
     },
     world::{Event, World, rng::Rng},
 };
@@ -236,7 +238,8 @@ impl ExpiringKey {
         match applied[..] {
             [write] => self.model.apply(write, during),
             [renewal, write] => {
-                let may_be_last = !has_exact_dates || self.applied_ids.last() != Some(&self.pending[1].id);
+                let may_be_last =
+                    !has_exact_dates || self.applied_ids.last() != Some(&self.pending[1].id);
                 self.model.apply_race([renewal, write], may_be_last, during);
             }
             _ => {}
@@ -274,7 +277,8 @@ impl ExpiryClients {
     pub(crate) fn record_applied(&mut self, id: u128) {
         if let Some(number) = self.keys_by_op_id.get(&id) {
             let key = &mut self.keys[*number];
-            key.is_model_exact &= key.pending.iter().any(|sent| sent.id == id) && !key.applied_ids.contains(&id);
+            key.is_model_exact &=
+                key.pending.iter().any(|sent| sent.id == id) && !key.applied_ids.contains(&id);
             key.applied_ids.push(id);
         }
     }
@@ -418,7 +422,9 @@ impl World {
             request.condition = write.condition;
             request.context = read.map(|read| read.context.clone());
         }
-        let id = clients.callers.begin_write(0, dated, self.options.wall_shift_ms);
+        let id = clients
+            .callers
+            .begin_write(0, dated, self.options.wall_shift_ms);
         id.apply_to(&mut request, false);
         if mode != Mode::Strong {
             clients.keys_by_op_id.insert(id.id, number);
@@ -463,7 +469,11 @@ impl World {
             // In a slow race, the expiry that one write has set may pass before the other is applied.
             let is_slow_race = key.pending.len() > 1 && key.began_ms + TOLERANCE_MS < now_ms;
             key.is_model_exact &= outcome.is_some() && is_certain && !is_slow_race;
-            if clients.in_flight.values().any(|(other, _)| *other == number) {
+            if clients
+                .in_flight
+                .values()
+                .any(|(other, _)| *other == number)
+            {
                 return;
             }
             if key.is_model_exact {
@@ -480,8 +490,13 @@ impl World {
         }
         let holds_lease = key.is_lease && key.is_verified && key.reads.len() == 2;
         let checked = checked.map_err(|problem| {
-            let ExpiringKey { model, pending: sent, .. } = key;
-            let detail = format!("{PREFIX}{number} during {during:?}: {problem}; {model:?}, {sent:?}");
+            let ExpiringKey {
+                model,
+                pending: sent,
+                ..
+            } = key;
+            let detail =
+                format!("{PREFIX}{number} during {during:?}: {problem}; {model:?}, {sent:?}");
             Violation::new(GUARANTEE, self.now, detail)
         });
         let pause = if holds_lease {
@@ -489,7 +504,8 @@ impl World {
         } else {
             50 * MS + clients.rng.exponential(100 * MS)
         };
-        self.queue.push(self.now + pause, Event::ExpiringKeyOp(number));
+        self.queue
+            .push(self.now + pause, Event::ExpiringKeyOp(number));
         self.record_check(checked);
     }
 

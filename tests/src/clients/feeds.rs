@@ -77,8 +77,9 @@ impl Consumer {
             self.rows
                 .insert(Name::new(change.key.clone(), change.sort.clone()), row);
         }
-        self.rows
-            .retain(|_, row| !(row.versions.is_empty() || page.snapshot_ends && row.predates_snapshot));
+        self.rows.retain(|_, row| {
+            !(row.versions.is_empty() || page.snapshot_ends && row.predates_snapshot)
+        });
         let digests = &mut self.request.digests;
         digests.extend(&page.digests);
         digests.drain(..digests.len().saturating_sub(40));
@@ -163,7 +164,8 @@ impl World {
             6 | 7 if all[number].request.part.is_none() => self.split_consumer(number),
             8 if self.options.data.feed_toggles => self.set_feed(0),
             9..30
-                if self.options.data.feed_toggles && self.feed_settings(self.options.bucket()).0 == 0 =>
+                if self.options.data.feed_toggles
+                    && self.feed_settings(self.options.bucket()).0 == 0 =>
             {
                 self.set_feed(self.options.data.feed_ms);
             }
@@ -228,7 +230,9 @@ impl World {
     }
 
     fn poll_feed(&mut self, number: usize) {
-        let starts = self.feed_settings(&self.consumers.all[number].request.bucket).1;
+        let starts = self
+            .feed_settings(&self.consumers.all[number].request.bucket)
+            .1;
         let timeout_ms = self.client_timeout_ms();
         let r = self.options.replicas / 2 + 1;
         let Consumers { rng, all, .. } = &mut self.consumers;
@@ -237,7 +241,10 @@ impl World {
             consumer.snapshot_at = self.now;
             consumer.snapshot_baseline = (self.rings.newest().retired_directories(None), starts);
             consumer.missed_log_head = self.rings.newest().phase == Phase::Moving;
-            consumer.rows.values_mut().for_each(|row| row.predates_snapshot = true);
+            consumer
+                .rows
+                .values_mut()
+                .for_each(|row| row.predates_snapshot = true);
         }
         consumer.is_polling = true;
         consumer.is_current = false;
@@ -295,8 +302,10 @@ impl World {
         } else {
             SECOND / 12
         };
-        self.queue
-            .push(self.now + 1 + rng.exponential(mean), Event::PollFeed(number));
+        self.queue.push(
+            self.now + 1 + rng.exponential(mean),
+            Event::PollFeed(number),
+        );
         let CallOutcome::Response(response, _) = outcome else {
             return;
         };
@@ -353,7 +362,9 @@ impl World {
                 {
                     Some(None) => break,
                     Some(Some(difference)) => last_error = difference,
-                    None if last_error.is_empty() => "no page is current".clone_into(&mut last_error),
+                    None if last_error.is_empty() => {
+                        "no page is current".clone_into(&mut last_error)
+                    }
                     None => {}
                 }
             }

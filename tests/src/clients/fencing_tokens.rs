@@ -7,8 +7,8 @@ use crate::{
     clients::{ids_and_affinity::ClientHabits, workload::Call},
     options::Options,
     oracle::{
-        lost_ranges::UnrecoverableLosses,
         fencing_tokens::{BUCKETS, FencingTokenOracle},
+        lost_ranges::UnrecoverableLosses,
     },
     world::{Event, World, rng::Rng},
 };
@@ -68,8 +68,10 @@ impl World {
             TokenAction::Delete,
             TokenAction::Get,
         ]);
-        self.queue
-            .push(self.now + 1 + rng.exponential(INTERVAL), Event::FencingTokenOp);
+        self.queue.push(
+            self.now + 1 + rng.exponential(INTERVAL),
+            Event::FencingTokenOp,
+        );
         self.send_token_request(bucket, key, action);
     }
 
@@ -138,9 +140,9 @@ impl World {
         };
         let client = self.options.workload.clients;
         let budget = u64::from(TIMEOUT_MS) * 1_000_000;
-        let attempt = self
-            .workload
-            .attempt(client, target, budget, Call::FencingToken(number), request);
+        let attempt =
+            self.workload
+                .attempt(client, target, budget, Call::FencingToken(number), request);
         self.send_request(attempt);
     }
 }

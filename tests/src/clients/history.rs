@@ -12,13 +12,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_OPS_MAX, HlcTimestamp};
+use quorate_core::model::versions::{Dot, HlcTimestamp, RECENT_MIN, SEEN_OPS_MAX};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     clients::{ids_and_affinity::ClientOpId, index_terms},
-    oracle::{retries::RETRY_WINDOW, read_consistency::VisibleWrite},
+    oracle::{read_consistency::VisibleWrite, retries::RETRY_WINDOW},
 };
 
 /// Number of an operation in this run.
@@ -239,7 +239,11 @@ impl History {
     pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
         let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
         let count = [1, 1, 1, 1, 2, 3, 0][usize::from(hash[0]) % 7];
-        let Some(all) = self.term_kind.filter(|_| bytes < 10_000).map(index_terms::all) else {
+        let Some(all) = self
+            .term_kind
+            .filter(|_| bytes < 10_000)
+            .map(index_terms::all)
+        else {
             return Vec::new();
         };
         let term = |byte: &u8| all[usize::from(*byte) % all.len()];
@@ -295,7 +299,11 @@ impl History {
 
     /// Walks the causal past of the writes in `from`: the writes that their clients had read, and so on,
     /// transitively. `visit` is called once for each write, and returns false to go no further on that path.
-    pub fn visit_ancestors(&mut self, from: &[OpIndex], mut visit: impl FnMut(&mut Op, OpIndex) -> bool) {
+    pub fn visit_ancestors(
+        &mut self,
+        from: &[OpIndex],
+        mut visit: impl FnMut(&mut Op, OpIndex) -> bool,
+    ) {
         self.traversal += 1;
         let traversal = self.traversal;
         let mut stack: Vec<OpIndex> = from.to_vec();

@@ -71,7 +71,8 @@ impl World {
             match page.items.iter().find(|item| item.name() == name) {
                 Some(_) if !is_within => listing::key_beyond_page_end(read, self.now)?,
                 Some(KeyItem {
-                    values: Some(found), ..
+                    values: Some(found),
+                    ..
                 }) => self.check_item(read, found)?,
                 None if is_within => {
                     listing::check_omitted_key(&self.history, &self.read_oracle, read, self.now)?;

@@ -100,7 +100,9 @@ impl Operator {
             let old = member.name.clone();
             let new = self.rng.pick(&outside).clone();
             self.replacements = Some(turn + 1);
-            return Some(RingRequest::Stage(StagedChange::Replace { old, new }).with_timeout(TIMEOUT_MS));
+            return Some(
+                RingRequest::Stage(StagedChange::Replace { old, new }).with_timeout(TIMEOUT_MS),
+            );
         }
         let change = match self.rng.below(8) {
             0..=2 if !outside.is_empty() => StagedChange::Join {
@@ -108,7 +110,14 @@ impl Operator {
                 zone: None,
                 weight: None,
             },
-            3 | 4 if inside.len() > if self.may_shrink_to_one { 1 } else { MEMBERS_MIN } => {
+            3 | 4
+                if inside.len()
+                    > if self.may_shrink_to_one {
+                        1
+                    } else {
+                        MEMBERS_MIN
+                    } =>
+            {
                 StagedChange::Leave {
                     node: self.rng.pick(&inside).clone(),
                 }
@@ -150,11 +159,19 @@ impl Operator {
 
     /// Returns a change of a placement, or moves the clients' bucket to another one.
     fn stage_placement(&mut self, config: &ClusterConfig) -> StagedChange {
-        let name = *self
-            .rng
-            .pick(&[PLACEMENT, PLACEMENT, STRONG_PLACEMENT, EXTRA_PLACEMENT, EXTRA_PLACEMENT]);
-        if name == EXTRA_PLACEMENT && config.ring.placement(EXTRA_PLACEMENT).is_some() && self.rng.chance(700_000) {
-            let target = Target::Placement((*self.rng.pick(&[PLACEMENT, EXTRA_PLACEMENT])).to_owned());
+        let name = *self.rng.pick(&[
+            PLACEMENT,
+            PLACEMENT,
+            STRONG_PLACEMENT,
+            EXTRA_PLACEMENT,
+            EXTRA_PLACEMENT,
+        ]);
+        if name == EXTRA_PLACEMENT
+            && config.ring.placement(EXTRA_PLACEMENT).is_some()
+            && self.rng.chance(700_000)
+        {
+            let target =
+                Target::Placement((*self.rng.pick(&[PLACEMENT, EXTRA_PLACEMENT])).to_owned());
             return StagedChange::Bucket {
                 name: self.bucket.to_owned(),
                 target,

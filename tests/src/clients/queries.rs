@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, rc::Rc};
 use bytes::Bytes;
 use quorate_core::message::RpcId;
 use quorate_wire::{
-    BucketChange, IndexInfo, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, TermKind,
-    WaitRequest, WatchedRead,
+    BucketChange, IndexInfo, QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response,
+    TermKind, WaitRequest, WatchedRead,
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
         workload::{Call, CallOutcome, R_DEFAULT},
     },
     oracle::{
-        Violation, CheckResult, index,
+        CheckResult, Violation, index,
         query_pages::{self, SentQuery},
     },
     world::{Event, World, rng::Rng},
@@ -280,7 +280,9 @@ impl World {
             match self.queries.last_page.take().map(|page| page.cursor) {
                 Some(Some(cursor)) => (request.cursor, failures) = (cursor, 0),
                 Some(None) => break,
-                None if failures == 20 => return Err(query_pages::query_never_finished(&request, self.now)),
+                None if failures == 20 => {
+                    return Err(query_pages::query_never_finished(&request, self.now));
+                }
                 None => failures += 1,
             }
         }

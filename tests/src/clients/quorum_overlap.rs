@@ -11,7 +11,7 @@ use quorate_wire::{GetRequest, Request, Response, WriteRequest};
 use crate::{
     clients::workload::CallOutcome,
     options::sites::OVERLAP_BUCKET,
-    oracle::{Violation, CheckResult},
+    oracle::{CheckResult, Violation},
     world::{Event, World, rng::Rng},
 };
 
@@ -86,7 +86,9 @@ impl World {
     /// After a write, reads its key and an earlier one. After a read, checks it.
     pub(crate) fn on_overlap_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
         let client = &mut self.overlap;
-        let (Some(key), CallOutcome::Response(response, _)) = (client.in_flight.remove(&serial), outcome) else {
+        let (Some(key), CallOutcome::Response(response, _)) =
+            (client.in_flight.remove(&serial), outcome)
+        else {
             return;
         };
         if let Response::Got(got) = &**response {

@@ -8,7 +8,7 @@ use quorate_redis::{
     Env,
     command::{KeyCommand, find},
     key_queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
-    resp::{Reply, Argv},
+    resp::{Argv, Reply},
 };
 use quorate_wire::{Mode, Name, Request, Response, WriterPool};
 
@@ -18,7 +18,7 @@ use crate::{
         workload::{Attempt, Call},
     },
     options::STRONG_BUCKET,
-    oracle::linearizability::{RegisterOp, OpResult, Precondition},
+    oracle::linearizability::{OpResult, Precondition, RegisterOp},
     process::Input,
     world::{Event, World},
 };
@@ -63,7 +63,9 @@ pub(crate) fn restrict_to_redis(mut action: RegisterOp) -> RegisterOp {
     match &mut action {
         RegisterOp::Set(None, _) => return RegisterOp::DeleteIfPresent,
         RegisterOp::Renew | RegisterOp::Patch(..) => return RegisterOp::Get,
-        RegisterOp::Set(Some(_), condition) if *condition != Precondition::Absent => *condition = Precondition::Any,
+        RegisterOp::Set(Some(_), condition) if *condition != Precondition::Absent => {
+            *condition = Precondition::Any
+        }
         RegisterOp::Set(..)
         | RegisterOp::Get
         | RegisterOp::SetWithTtl(_)
@@ -86,7 +88,9 @@ fn command_args(action: &RegisterOp) -> Argv {
             vec![text("set"), key, value.clone(), text("nx")]
         }
         RegisterOp::Set(Some(value), _) => vec![text("set"), key, value.clone()],
-        RegisterOp::SetWithTtl(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
+        RegisterOp::SetWithTtl(value) => {
+            vec![text("set"), key, value.clone(), text("px"), number(70)]
+        }
         RegisterOp::Increment(by) => vec![text("incrby"), key, number(*by)],
         RegisterOp::Append(more) => vec![text("append"), key, more.clone()],
     }

@@ -18,7 +18,7 @@ use quorate_wire::{
 use serde_json::{Value, json};
 
 use crate::{
-    clients::{ids_and_affinity::ClientHabits, expiring_keys::bucket_name, workload::CallOutcome},
+    clients::{expiring_keys::bucket_name, ids_and_affinity::ClientHabits, workload::CallOutcome},
     options::Options,
     oracle::{Violation, exempt_if},
     world::{Event, World, rng::Rng},
@@ -234,7 +234,9 @@ fn invalid_write(rng: &mut Rng, mode: Mode, mut write: WriteRequest) -> Request 
         (0, _) => return Request::Delete(write),
         (1, _) => write.value = None,
         (2, _) => write.restore = Some(Box::default()),
-        (3, _) => write.update = *rng.pick(&[UpdateKind::Renew, UpdateKind::Add, UpdateKind::Expire]),
+        (3, _) => {
+            write.update = *rng.pick(&[UpdateKind::Renew, UpdateKind::Add, UpdateKind::Expire])
+        }
         (4, _) => {
             write.condition = Condition::IfMatch;
             write.context = None;

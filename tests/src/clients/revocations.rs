@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_wire::{AccessChange, AccessRequest, Request, Response, Subject};
 
 use crate::{
-    oracle::{Violation, CheckResult},
+    oracle::{CheckResult, Violation},
     world::{World, rng::Rng},
 };
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
-    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, KeysRequest, Limit, QueryRequest,
-    QueryRange, Request, Response, QuerySource, UpdateKind, WriteRequest,
+    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, KeysRequest, Limit, QueryRange,
+    QueryRequest, QuerySource, Request, Response, UpdateKind, WriteRequest,
 };
 
 use quorate_core::{
@@ -19,14 +19,14 @@ use quorate_core::{
 
 use crate::{
     clients::{
-        ids_and_affinity::{ClientOpId, ClientHabits},
+        ids_and_affinity::{ClientHabits, ClientOpId},
         redis::restrict_to_redis,
         workload::{Attempt, Call, CallOutcome},
     },
     options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
     oracle::{
-        Violation, CheckResult,
-        linearizability::{RegisterOp, VersionFloor, Register, OpResult, Precondition},
+        CheckResult, Violation,
+        linearizability::{OpResult, Precondition, Register, RegisterOp, VersionFloor},
         strong_availability,
     },
     world::{Event, World, key_layout::TOKEN_SEED, rng::Rng},
@@ -550,10 +550,12 @@ impl World {
                 None if page.cursor.is_none() => OpResult::Value(None, None),
                 None => return Ok(()),
             },
-            Response::Keys(page) => match page.items.first().and_then(|item| item.values.as_ref()) {
-                Some(item) => OpResult::Value(item.siblings[0].value.clone(), item.version),
-                None => return Ok(()),
-            },
+            Response::Keys(page) => {
+                match page.items.first().and_then(|item| item.values.as_ref()) {
+                    Some(item) => OpResult::Value(item.siblings[0].value.clone(), item.version),
+                    None => return Ok(()),
+                }
+            }
             Response::Feed(page) => match page.changes.first() {
                 Some(item) => OpResult::Value(
                     item.siblings.first().and_then(|only| only.value.clone()),
@@ -567,7 +569,9 @@ impl World {
             Response::Error(error) if is_rejection(error.code) && (is_last || error.definite) => {
                 OpResult::Rejected
             }
-            Response::Error(error) if is_rejection(error.code) || EXPECTED_ERRORS.contains(&error.code) => {
+            Response::Error(error)
+                if is_rejection(error.code) || EXPECTED_ERRORS.contains(&error.code) =>
+            {
                 return Ok(());
             }
             // `check_op_id_date` has judged this refusal.
@@ -632,9 +636,12 @@ impl World {
         };
         open.may_apply |= !certain;
         self.strong.callers.on_response(client, outcome.response());
-        if let (true, 1, Some(id), Some(response)) =
-            (open.has_response, open.attempts, open.id, outcome.response())
-        {
+        if let (true, 1, Some(id), Some(response)) = (
+            open.has_response,
+            open.attempts,
+            open.id,
+            outcome.response(),
+        ) {
             self.strong.callers.end_write(id, response);
         }
         let key = open.key;

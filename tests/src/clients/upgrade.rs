@@ -18,7 +18,7 @@ use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
 use crate::{
     faults::nemesis::Fault,
     options::Options,
-    oracle::{Violation, CheckResult, upgrade_formats},
+    oracle::{CheckResult, Violation, upgrade_formats},
     world::{Event, World, rng::Rng},
 };
 
@@ -174,7 +174,9 @@ impl World {
                     .iter()
                     .try_for_each(|write| upgrade_formats::check_write(write, has_begun))
             }
-            Output::Event(NodeEvent::RingChanged { .. }) => upgrade_formats::check_definitions(machine),
+            Output::Event(NodeEvent::RingChanged { .. }) => {
+                upgrade_formats::check_definitions(machine)
+            }
             Output::Reply {
                 response: Response::Maintenance(MaintenanceReply::Finalize(_)),
                 ..
@@ -188,8 +190,13 @@ impl World {
             | Output::Disconnect(_) => Ok(()),
         };
         let name = &self.processes[node].name;
-        let result = verdict
-            .map_err(|problem| Violation::new(upgrade_formats::GUARANTEE, self.now, format!("{name} {problem}")));
+        let result = verdict.map_err(|problem| {
+            Violation::new(
+                upgrade_formats::GUARANTEE,
+                self.now,
+                format!("{name} {problem}"),
+            )
+        });
         self.record_check(result);
         is_understood.then_some(output)
     }
@@ -201,7 +208,9 @@ impl World {
         // The sender has also asked itself, so a rollback since the operator's request has failed.
         self.upgrade.old_nodes.remove(&from);
         for node in [from, to] {
-            if !self.upgrade.old_nodes.contains(&node) && self.upgrade.raise_requests.insert((node, id)) {
+            if !self.upgrade.old_nodes.contains(&node)
+                && self.upgrade.raise_requests.insert((node, id))
+            {
                 self.disturb_finalization(node);
             }
         }

@@ -19,9 +19,9 @@ use quorate_wire::{
 use self::key_names::{item_name, shared_leaves_first};
 use crate::{
     clients::{
-        ids_and_affinity::ClientHabits,
         feeds::FeedPoll,
-        history::{History, Op, OpIndex, OpStatus, IdReuse, ReadContext, index_of},
+        history::{History, IdReuse, Op, OpIndex, OpStatus, ReadContext, index_of},
+        ids_and_affinity::ClientHabits,
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
@@ -430,7 +430,13 @@ impl Workload {
     }
 
     /// Returns a request that puts a value of `bytes` bytes without a causal context, and so adds a sibling.
-    pub fn sibling_put(&mut self, now: u64, key: u32, bytes: usize, history: &mut History) -> Attempt {
+    pub fn sibling_put(
+        &mut self,
+        now: u64,
+        key: u32,
+        bytes: usize,
+        history: &mut History,
+    ) -> Attempt {
         self.counts.operations += 1;
         self.counts.sibling_puts += 1;
         let mut op = Op {
@@ -451,9 +457,11 @@ impl Workload {
 
     /// Sometimes returns a PR or PW for this R or W.
     fn random_primaries(&mut self, quorum: u8) -> Option<u8> {
-        self.quorum_rng.chance(self.options.primary_quorum).then(|| {
-            u8::try_from(self.quorum_rng.between(1, quorum.into())).expect("between two bytes")
-        })
+        self.quorum_rng
+            .chance(self.options.primary_quorum)
+            .then(|| {
+                u8::try_from(self.quorum_rng.between(1, quorum.into())).expect("between two bytes")
+            })
     }
 
     /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.
@@ -557,7 +565,10 @@ impl Workload {
         if op.outcome == OpStatus::NotApplied {
             op.outcome = OpStatus::Unknown;
         }
-        let begin = || self.callers.begin_write(client, op.started, self.time_offset_ms);
+        let begin = || {
+            self.callers
+                .begin_write(client, op.started, self.time_offset_ms)
+        };
         let id = *op.id.get_or_insert_with(begin);
         history.ops_by_id.insert(id.id, index);
         let mut write = WriteRequest {
@@ -627,7 +638,12 @@ impl Workload {
     }
 
     /// Passes the result of an attempt to its client. Returns the client's next attempt, if any.
-    pub fn on_outcome(&mut self, serial: u64, outcome: CallOutcome, history: &mut History) -> Option<Attempt> {
+    pub fn on_outcome(
+        &mut self,
+        serial: u64,
+        outcome: CallOutcome,
+        history: &mut History,
+    ) -> Option<Attempt> {
         let attempt = self.waiting.remove(&serial)?;
         self.callers.on_response(attempt.client, outcome.response());
         let chance = match &outcome {
@@ -656,7 +672,9 @@ impl Workload {
         };
         let op = &mut history.ops[index.index()];
         if op.outcome == OpStatus::NotApplied
-            && let Some(undated) = outcome.response().and_then(|response| op.id?.without_rejected_date(response))
+            && let Some(undated) = outcome
+                .response()
+                .and_then(|response| op.id?.without_rejected_date(response))
         {
             op.id = Some(undated);
             return Some(self.write(attempt.client, index, history));

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use quorate_core::model::versions::{Context, ContextKey};
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
-    ErrorBody, ErrorCode, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest, Request, Response, WriteReply,
+    BatchWriteOutcome, ErrorBody, ErrorCode, Request, Response, WriteBatchReply, WriteBatchRequest,
+    WriteReply,
 };
 
 use crate::{
@@ -57,7 +58,10 @@ impl BatchWriters {
 impl World {
     /// Sends a page of new and used keys, with this chance per million.
     pub(crate) fn maybe_write_batch(&mut self, chance: u32) {
-        if !self.faults_on || self.options.workload.batch_keys == 0 || !self.batch_writers.rng.chance(chance) {
+        if !self.faults_on
+            || self.options.workload.batch_keys == 0
+            || !self.batch_writers.rng.chance(chance)
+        {
             return;
         }
         let client = self.batch_writers.rng.index(self.options.workload.clients);
@@ -78,7 +82,10 @@ impl World {
                 &self.read_oracle,
             ));
             let Some(key) = key else { continue };
-            node = *self.batch_writers.rng.pick(&self.layout.owners[index_of(key)]);
+            node = *self
+                .batch_writers
+                .rng
+                .pick(&self.layout.owners[index_of(key)]);
             if self.batch_writers.rng.chance(400_000) {
                 let rival =
                     self.workload
@@ -119,8 +126,10 @@ impl World {
                 panic!("a page consists of puts")
             };
             batch.writes.push(write.clone());
-            self.queue
-                .push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
+            self.queue.push(
+                timeout_at,
+                Event::ClientOutcome(attempt.serial, CallOutcome::Timeout),
+            );
         }
         let batch = self.workload.attempt(
             first.client,
@@ -183,7 +192,12 @@ impl World {
         }
     }
 
-    fn single_response(&self, attempt: &Attempt, reply: &WriteBatchReply, position: usize) -> Response {
+    fn single_response(
+        &self,
+        attempt: &Attempt,
+        reply: &WriteBatchReply,
+        position: usize,
+    ) -> Response {
         let holders = match &reply.outcomes[position] {
             BatchWriteOutcome::Written(holders) => holders,
             BatchWriteOutcome::Skipped => return error(ErrorCode::Unavailable),

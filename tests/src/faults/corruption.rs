@@ -68,10 +68,11 @@ impl World {
             && self.has_two_copies_without(node, &key, &stored)
         {
             // The real engine drops the hints of a corrupt block, and opens no gap for them.
-            let rot = *self
-                .nemesis
-                .disk_rng
-                .pick(&[ValueCorruption::Flip, ValueCorruption::Truncate, ValueCorruption::Remove]);
+            let rot = *self.nemesis.disk_rng.pick(&[
+                ValueCorruption::Flip,
+                ValueCorruption::Truncate,
+                ValueCorruption::Remove,
+            ]);
             self.processes[node].disk.corrupt_hint(&hint, rot);
             let name = &self.processes[node].name;
             self.trace.log(
@@ -196,7 +197,12 @@ impl World {
     }
 
     /// Corrupts one of these records or its block. Returns false if the fault is skipped.
-    fn corrupt_one_of(&mut self, replicas: &ReplicaLocator, node: usize, keys: &[RecordKey]) -> bool {
+    fn corrupt_one_of(
+        &mut self,
+        replicas: &ReplicaLocator,
+        node: usize,
+        keys: &[RecordKey],
+    ) -> bool {
         if keys.is_empty() {
             return false;
         }
@@ -223,7 +229,10 @@ impl World {
 
     /// Corrupts a node's copy of a record in such a way that scans can pass it.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
-        if self.processes[node].disk.corrupt_scannable(&key.store_key()) {
+        if self.processes[node]
+            .disk
+            .corrupt_scannable(&key.store_key())
+        {
             self.trace
                 .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.count_corruption(node, "corrupt_records");

@@ -93,7 +93,8 @@ impl World {
         let number = u32::try_from(key).expect("a run has few keys");
         for request in 0..BURST_REQUESTS {
             let when = self.now + request * BURST_INTERVAL;
-            self.queue.push(when, Event::Fault(Fault::RequestKey(number)));
+            self.queue
+                .push(when, Event::Fault(Fault::RequestKey(number)));
         }
     }
 
@@ -109,7 +110,10 @@ impl World {
     /// the cluster treats its data directory as lost.
     pub(crate) fn crash_during_quarantine(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faults_on;
-        if !aims || !config.is_suspended(self.processes[node].id) || !self.disk_loss_rng.chance(600_000) {
+        if !aims
+            || !config.is_suspended(self.processes[node].id)
+            || !self.disk_loss_rng.chance(600_000)
+        {
             return;
         }
         let down = self.disk_loss_rng.between(10, 300) * MS;

@@ -21,7 +21,7 @@ use crate::{
     faults::nemesis::{Corruption, Fault},
     oracle::read_consistency::ReadOracle,
     process::{Input, PlannedCrash},
-    world::{Event, FaultEnd, CONNECTION_ERROR_DELAY, RESTART_DELAY, World, disk::Disk},
+    world::{CONNECTION_ERROR_DELAY, Event, FaultEnd, RESTART_DELAY, World, disk::Disk},
 };
 
 /// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
@@ -64,7 +64,10 @@ impl World {
 
     /// Sometimes fills a key up to a limit, with many small siblings or a few large ones.
     fn maybe_flood_siblings(&mut self) {
-        if !self.disk_space_rng.chance(self.options.workload.sibling_floods) {
+        if !self
+            .disk_space_rng
+            .chance(self.options.workload.sibling_floods)
+        {
             return;
         }
         let key = self.disk_space_rng.index(self.options.workload.hot_keys);
@@ -73,10 +76,15 @@ impl World {
         // to simulate.
         let large = self.options.net.bandwidth == 0 && !self.has_large_siblings;
         self.has_large_siblings |= large;
-        let (count, bytes) = if large { LARGE_SIBLINGS } else { SMALL_SIBLINGS };
+        let (count, bytes) = if large {
+            LARGE_SIBLINGS
+        } else {
+            SMALL_SIBLINGS
+        };
         for number in 0..count {
             let upload = Event::Fault(Fault::AddSibling(key, bytes));
-            self.queue.push(self.now + number * SIBLING_PUT_INTERVAL, upload);
+            self.queue
+                .push(self.now + number * SIBLING_PUT_INTERVAL, upload);
         }
     }
 
@@ -97,7 +105,8 @@ impl World {
                 self.processes[node].planned_crash = Some(PlannedCrash::OnCommit(duration));
             }
             Fault::CrashAfterInputs(node, inputs, duration) => {
-                self.processes[node].planned_crash = Some(PlannedCrash::AfterInputs(inputs, duration));
+                self.processes[node].planned_crash =
+                    Some(PlannedCrash::AfterInputs(inputs, duration));
             }
             Fault::Pause(node, duration) => {
                 if self.processes[node].is_up() {
@@ -125,29 +134,38 @@ impl World {
             }
             Fault::SlowDisk(node, duration) => {
                 self.processes[node].disk.set_slow(true);
-                self.queue
-                    .push(self.now + duration, Event::FaultEnd(FaultEnd::SlowDisk(node)));
+                self.queue.push(
+                    self.now + duration,
+                    Event::FaultEnd(FaultEnd::SlowDisk(node)),
+                );
             }
             Fault::HangingReads(node, duration) => {
                 self.hang_reads(node);
-                self.queue
-                    .push(self.now + duration, Event::FaultEnd(FaultEnd::HangingReads(node)));
+                self.queue.push(
+                    self.now + duration,
+                    Event::FaultEnd(FaultEnd::HangingReads(node)),
+                );
             }
             Fault::FsyncError(node, duration) => {
                 if self.processes[node].machine.is_some() {
                     self.processes[node].disk.fail_next_sync();
-                    self.processes[node].planned_crash = Some(PlannedCrash::OnStoreFailure(duration));
+                    self.processes[node].planned_crash =
+                        Some(PlannedCrash::OnStoreFailure(duration));
                 }
             }
             Fault::DiskFull(node, duration) => {
                 self.processes[node].disk.set_full(true);
-                self.queue
-                    .push(self.now + duration, Event::FaultEnd(FaultEnd::DiskFull(node)));
+                self.queue.push(
+                    self.now + duration,
+                    Event::FaultEnd(FaultEnd::DiskFull(node)),
+                );
             }
             Fault::DiskLow(node, duration) => {
                 self.processes[node].set_disk_low(true);
-                self.queue
-                    .push(self.now + duration, Event::FaultEnd(FaultEnd::DiskLow(node)));
+                self.queue.push(
+                    self.now + duration,
+                    Event::FaultEnd(FaultEnd::DiskLow(node)),
+                );
             }
             Fault::StallLinks(links, duration) => {
                 for (from, to) in links {
@@ -171,7 +189,9 @@ impl World {
                     .sibling_put(self.now, key, bytes, &mut self.history);
                 self.send_request(attempt);
             }
-            Fault::CorruptAmidPartitions(key, duration) => self.corrupt_amid_partitions(key, duration),
+            Fault::CorruptAmidPartitions(key, duration) => {
+                self.corrupt_amid_partitions(key, duration)
+            }
             Fault::LoseDisk(node) => self.lose_disk(node),
             Fault::LoseNode => self.lose_node(),
             Fault::Brownout(down, duration, requests) => self.brownout(down, duration, requests),
@@ -208,7 +228,8 @@ impl World {
         let at = self.now + duration;
         for &(node, _) in &down {
             self.processes[node].disk.set_slow(true);
-            self.queue.push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
+            self.queue
+                .push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
         }
         // Spread client requests over the time before the power cut, so that clients read what others have
         // just written. In half of these faults, all requests go to one key whose replicas all lose power.
@@ -518,8 +539,7 @@ impl World {
         if self.processes[node].machine.is_none() {
             return;
         }
-        self.trace
-            .log(self.now, format_args!("n{} dies", node + 1));
+        self.trace.log(self.now, format_args!("n{} dies", node + 1));
         self.crashes += 1;
         let lost = self.processes[node].crash();
         self.redis_queues.drop_node(node);
@@ -528,8 +548,10 @@ impl World {
         for waiting in lost {
             // The connection breaks, and the client notices soon.
             let serial = waiting.attempt.serial;
-            self.queue
-                .push(self.now + CONNECTION_ERROR_DELAY, Event::ClientOutcome(serial, CallOutcome::Timeout));
+            self.queue.push(
+                self.now + CONNECTION_ERROR_DELAY,
+                Event::ClientOutcome(serial, CallOutcome::Timeout),
+            );
         }
         if let Some(duration) = duration {
             let fault_end = FaultEnd::Start(node);
@@ -580,7 +602,9 @@ impl World {
 
     /// Flips a bit in a node's record of a key, which leaves the key listable; false if there is none.
     pub fn flip_bit(&mut self, node: usize, key: u32) -> bool {
-        self.corrupt_with(node, key, |disk, stored| disk.corrupt_as(stored, ValueCorruption::Flip))
+        self.corrupt_with(node, key, |disk, stored| {
+            disk.corrupt_as(stored, ValueCorruption::Flip)
+        })
     }
 
     /// Like [`corrupt`](Self::corrupt), but leaves the key listable unless another owner has a version of it.

@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
-    options::{FaultClasses, DirFaults, Options},
+    options::{DirFaults, FaultClasses, Options},
     world::rng::Rng,
 };
 
@@ -203,10 +203,16 @@ impl Nemesis {
             FaultClass::Brownout => {
                 let slow = self.rng.between(BROWNOUT_MIN, BROWNOUT_MAX);
                 let requests = u32::try_from(self.rng.below(80)).expect("below 80");
-                ("brownout", Fault::Brownout(self.pick_crash_victims(), slow, requests))
+                (
+                    "brownout",
+                    Fault::Brownout(self.pick_crash_victims(), slow, requests),
+                )
             }
             FaultClass::Pause => ("pause", Fault::Pause(node, duration)),
-            FaultClass::Partition => ("partition", Fault::Partition(self.partition_links(node), duration)),
+            FaultClass::Partition => (
+                "partition",
+                Fault::Partition(self.partition_links(node), duration),
+            ),
             FaultClass::ClockJump => ("clock", Fault::ClockJump(node, self.clock_error_ms())),
             FaultClass::IsolatedStart => {
                 let fault = Fault::IsolatedStart(node, duration, self.clock_error_ms());
@@ -216,8 +222,14 @@ impl Nemesis {
             FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, duration)),
             FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, duration)),
             FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, duration)),
-            FaultClass::StallLinks => ("clog", Fault::StallLinks(self.partition_links(node), duration)),
-            FaultClass::BridgedPartition => ("bridge", Fault::Partition(self.bridged_links(node), duration)),
+            FaultClass::StallLinks => (
+                "clog",
+                Fault::StallLinks(self.partition_links(node), duration),
+            ),
+            FaultClass::BridgedPartition => (
+                "bridge",
+                Fault::Partition(self.bridged_links(node), duration),
+            ),
             FaultClass::RollingPartition => ("swizzle", self.rolling_partition()),
             FaultClass::Overload => {
                 let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
@@ -225,7 +237,10 @@ impl Nemesis {
             }
             FaultClass::Straggler => ("straggler", self.straggler(node)),
             FaultClass::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
-            FaultClass::CorruptAmidPartitions => ("ambush", Fault::CorruptAmidPartitions(self.pick_key(), duration)),
+            FaultClass::CorruptAmidPartitions => (
+                "ambush",
+                Fault::CorruptAmidPartitions(self.pick_key(), duration),
+            ),
             FaultClass::BitRot
             | FaultClass::SilentLoss
             | FaultClass::Misdirected
@@ -264,7 +279,10 @@ impl Nemesis {
         } else if class == FaultClass::LyingDisk {
             ("lying_disk", Corruption::LyingDisk(victim))
         } else if class == FaultClass::CorruptJournal {
-            ("damaged_journal", Corruption::CorruptJournal(victim, duration))
+            (
+                "damaged_journal",
+                Corruption::CorruptJournal(victim, duration),
+            )
         } else if class == FaultClass::CloneDirectory {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
             ("clone", Corruption::CloneDirectory(victim, other, duration))
@@ -277,7 +295,9 @@ impl Nemesis {
     /// key takes.
     fn straggler(&mut self, node: usize) -> Fault {
         let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
-        let duration = self.rng.between(self.duration_max / 2, self.duration_max * 2);
+        let duration = self
+            .rng
+            .between(self.duration_max / 2, self.duration_max * 2);
         Fault::StallLinks(vec![(node, other)], duration)
     }
 
@@ -383,7 +403,10 @@ fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass>
         (classes.partial_partitions, FaultClass::BridgedPartition),
         (classes.partial_partitions, FaultClass::RollingPartition),
         (classes.overload, FaultClass::Overload),
-        (classes.corrupt_amid_partitions, FaultClass::CorruptAmidPartitions),
+        (
+            classes.corrupt_amid_partitions,
+            FaultClass::CorruptAmidPartitions,
+        ),
         (classes.brownout, FaultClass::Brownout),
         (extras.wipe, FaultClass::Wipe),
         (extras.restore, FaultClass::Restore),

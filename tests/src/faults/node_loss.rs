@@ -67,7 +67,8 @@ impl World {
     /// Perhaps kills a node for good in the step of a ring change that has just begun.
     pub(crate) fn plan_loss_in_phase(&mut self, config: &ClusterConfig) {
         let rng = &mut self.node_loss.rng;
-        if self.options.node_loss == Some(LossTiming::InPhase(config.phase)) && rng.chance(500_000) {
+        if self.options.node_loss == Some(LossTiming::InPhase(config.phase)) && rng.chance(500_000)
+        {
             let after = *rng.pick(&[1, MS, 20 * MS]);
             self.queue
                 .push(self.now + after, Event::Fault(Fault::LoseNode));
@@ -89,7 +90,10 @@ impl World {
             return;
         }
         let mut candidates = config.members_of_both_rings();
-        candidates.retain(|id| self.node_index(*id).is_some_and(|node| sites.site(node) == 0));
+        candidates.retain(|id| {
+            self.node_index(*id)
+                .is_some_and(|node| sites.site(node) == 0)
+        });
         let id = *self.node_loss.rng.pick(&candidates);
         let Some(node) = self.node_index(id) else {
             return;
@@ -118,9 +122,14 @@ impl World {
             .dead
             .iter()
             .map(|node| &self.processes[*node]);
-        dead.filter(|dead| self.rings.newest().members_of_both_rings().contains(&dead.id))
-            .map(|dead| dead.name.clone())
-            .collect()
+        dead.filter(|dead| {
+            self.rings
+                .newest()
+                .members_of_both_rings()
+                .contains(&dead.id)
+        })
+        .map(|dead| dead.name.clone())
+        .collect()
     }
 
     /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no

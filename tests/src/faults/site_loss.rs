@@ -11,7 +11,9 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
 use quorate_wire::{BucketInfo, Mode, StagedChange};
 
-use crate::{clients::history::OpIndex, options::sites::SITES, oracle::fencing_tokens, world::World};
+use crate::{
+    clients::history::OpIndex, options::sites::SITES, oracle::fencing_tokens, world::World,
+};
 
 /// True if the replicas in `site` answer the clients in `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {

@@ -57,7 +57,9 @@ impl World {
         let kind = self.ring_fault_rng.below(3);
         match config.phase {
             Phase::Moving if kind == 0 => self.crash_lagging_owner(old, &config.ring),
-            Phase::Moving if !left.is_empty() => self.strand_hints_on_leaver(left[0], old, &config.ring),
+            Phase::Moving if !left.is_empty() => {
+                self.strand_hints_on_leaver(left[0], old, &config.ring)
+            }
             Phase::Stable if kind != 0 && !left.is_empty() => {
                 let duration = self.ring_fault_rng.between(3_000, 12_000) * MS;
                 self.cut_off(left[0], 0, duration);
@@ -109,7 +111,10 @@ impl World {
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
         let owners = ring.owners(Token::new(token), self.layout.placement);
-        owners.iter().filter_map(|id| self.node_index(*id)).collect()
+        owners
+            .iter()
+            .filter_map(|id| self.node_index(*id))
+            .collect()
     }
 
     /// Delays Paxos messages for a strong key that gets new owners. During the change, all new owners
@@ -121,7 +126,10 @@ impl World {
         let token = Token::of(new.seed(), STRONG_BUCKET, &name);
         let owners = |ring: &Ring| {
             let owners = ring.owners(token, self.layout.strong_placement);
-            owners.iter().filter_map(|id| self.node_index(*id)).collect()
+            owners
+                .iter()
+                .filter_map(|id| self.node_index(*id))
+                .collect()
         };
         let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));
         let Some(alone) = after.iter().find(|node| before.contains(node)) else {
@@ -129,7 +137,11 @@ impl World {
         };
         let is_over = phase == Phase::Stable;
         let delayed = after.iter().filter(|node| (*node == alone) == is_over);
-        let duration = if is_over { PAXOS_DELAY_PERIOD } else { PAXOS_DELAY_PERIOD * 10 };
+        let duration = if is_over {
+            PAXOS_DELAY_PERIOD
+        } else {
+            PAXOS_DELAY_PERIOD * 10
+        };
         self.strong
             .delay_paxos_messages(delayed.copied(), self.now + duration);
     }
@@ -212,7 +224,9 @@ impl World {
         }
         for key in 0..u32::try_from(self.options.workload.keys).expect("a run has few keys") {
             let mut others = (0..self.processes.len()).filter(|other| *other != node);
-            if self.record_bytes(node, key).is_none() || others.any(|o| self.record_bytes(o, key).is_some()) {
+            if self.record_bytes(node, key).is_none()
+                || others.any(|o| self.record_bytes(o, key).is_some())
+            {
                 continue;
             }
             for request in 0..PURGED_KEY_REQUESTS {

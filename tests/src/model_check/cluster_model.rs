@@ -2,14 +2,15 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Context, ApplyOutcome, DotAllocator, OpId, MergeOutcome, RetryStatus, NewActorRule, HlcTimestamp, VersionSet, VersionVector,
-    VersionWrite, coordinate, coordinate_with_rule, receive, receive_with_rule, actor_rules,
+    ApplyOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome, NewActorRule, OpId,
+    RetryStatus, VersionSet, VersionVector, VersionWrite, actor_rules, coordinate,
+    coordinate_with_rule, receive, receive_with_rule,
 };
 use quorate_ring::NodeUuid;
 
 use super::{
-    version_set_pool::{PoolId, Pool, WriteSet},
-    parameters::{ModelStep, FaultFamily, SearchParams, TimestampChoice},
+    parameters::{FaultFamily, ModelStep, SearchParams, TimestampChoice},
+    version_set_pool::{Pool, PoolId, WriteSet},
 };
 
 /// The number of nodes in the model: three primary replicas, followed by one fallback node.
@@ -116,7 +117,11 @@ impl ModelState {
             if more {
                 out.push(ModelStep::BlindPut { node });
                 let readers = (0..2_u8).filter(|client| self.read[usize::from(*client)] != 0);
-                out.extend(readers.clone().map(|client| ModelStep::Put { client, node }));
+                out.extend(
+                    readers
+                        .clone()
+                        .map(|client| ModelStep::Put { client, node }),
+                );
                 if self.power_cuts < faults.power_cuts {
                     out.push(ModelStep::BlindPutUnsynced { node });
                     out.extend(readers.map(|client| ModelStep::PutUnsynced { client, node }));
@@ -165,7 +170,12 @@ impl ModelState {
 
     /// Applies a step to this state. Returns false if it changed no replica, so that no promise can be
     /// broken.
-    pub(super) fn apply(&mut self, setting: &SearchParams<'_>, pool: &mut Pool, action: ModelStep) -> bool {
+    pub(super) fn apply(
+        &mut self,
+        setting: &SearchParams<'_>,
+        pool: &mut Pool,
+        action: ModelStep,
+    ) -> bool {
         match action {
             ModelStep::BlindPut { node } => self.put(setting, pool, node.into(), 0),
             ModelStep::BlindPutUnsynced { node } => {
@@ -218,7 +228,13 @@ impl ModelState {
         self.sync(node);
     }
 
-    fn put_unsynced(&mut self, setting: &SearchParams<'_>, pool: &mut Pool, node: usize, read: PoolId) {
+    fn put_unsynced(
+        &mut self,
+        setting: &SearchParams<'_>,
+        pool: &mut Pool,
+        node: usize,
+        read: PoolId,
+    ) {
         let write = usize::from(self.writes);
         self.writes += 1;
         self.causal_past[write] = pool.writes(read);
@@ -265,8 +281,13 @@ impl ModelState {
         let made = pool.memoize(ids, call, |pool| {
             let [local, context] = ids.map(|id| pool.version_set(id));
             let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
-            request.timestamp = (timestamp_ms != 0).then(|| HlcTimestamp::at_ms(timestamp_ms.into()));
-            request.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
+            request.timestamp =
+                (timestamp_ms != 0).then(|| HlcTimestamp::at_ms(timestamp_ms.into()));
+            request.retry = if repeated {
+                RetryStatus::Resent
+            } else {
+                RetryStatus::No
+            };
             let outcome = if setting.rules_off.is_empty() {
                 coordinate(local, &mut dot_allocator(at, node), request)
             } else {
@@ -296,9 +317,24 @@ impl ModelState {
     }
 
     /// Merges the key's state `sent` into the state of node `at`. Returns false if the node refuses it.
-    fn receive(&mut self, setting: &SearchParams<'_>, pool: &mut Pool, at: usize, sent: PoolId) -> bool {
+    fn receive(
+        &mut self,
+        setting: &SearchParams<'_>,
+        pool: &mut Pool,
+        at: usize,
+        sent: PoolId,
+    ) -> bool {
         let node = self.nodes[at];
-        let call = [RECEIVE_TAG, to_u8(at), node.boot_epoch, node.next_epoch, 0, 0, 0, 0];
+        let call = [
+            RECEIVE_TAG,
+            to_u8(at),
+            node.boot_epoch,
+            node.next_epoch,
+            0,
+            0,
+            0,
+            0,
+        ];
         let made = pool.memoize([node.latest, sent], call, |pool| {
             let local = pool.version_set(node.latest);
             let incoming = pool
@@ -351,7 +387,11 @@ impl ModelState {
     }
 
     /// Returns the promise that is broken in this state, if any.
-    pub(super) fn violation(&self, setting: &SearchParams<'_>, pool: &mut Pool) -> Option<ViolationKind> {
+    pub(super) fn violation(
+        &self,
+        setting: &SearchParams<'_>,
+        pool: &mut Pool,
+    ) -> Option<ViolationKind> {
         let mut union = 0;
         // With retries, merge all replicas twice, so that operation ids known only to the last replica also
         // remove duplicates from the earlier ones.
@@ -396,7 +436,9 @@ fn uuid(node: usize) -> NodeUuid {
 fn dot_allocator(at: usize, node: ModelNode) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(uuid(at), node.boot_epoch.into(), u64::MAX);
     for _ in node.boot_epoch..node.next_epoch {
-        dot_allocator.allocate_epoch().expect("the lease has no end here");
+        dot_allocator
+            .allocate_epoch()
+            .expect("the lease has no end here");
     }
     dot_allocator
 }
@@ -431,12 +473,15 @@ fn new_epoch_rule(
 ) -> Option<NewActorRule> {
     let on = |rule| !setting.rules_off.contains(&rule);
     let Some(vector) = local else {
-        return (on(NewActorRule::Absent) && actor_rules::is_absent(local)).then_some(NewActorRule::Absent);
+        return (on(NewActorRule::Absent) && actor_rules::is_absent(local))
+            .then_some(NewActorRule::Absent);
     };
     let ours = vector.newest_entry_of(uuid(at));
     if on(NewActorRule::Restart) && actor_rules::predates_restart(ours, node.boot_epoch.into()) {
         Some(NewActorRule::Restart)
-    } else if on(NewActorRule::LostWrites) && actor_rules::lost_own_writes(ours, context.newest_entry_of(uuid(at))) {
+    } else if on(NewActorRule::LostWrites)
+        && actor_rules::lost_own_writes(ours, context.newest_entry_of(uuid(at)))
+    {
         Some(NewActorRule::LostWrites)
     } else {
         None

@@ -3,9 +3,9 @@
 use std::{fmt, time::Instant};
 
 use super::{
-    version_set_pool::{PrehashedSet, Pool},
-    parameters::{ModelStep, SearchParams},
     cluster_model::{ModelState, ViolationKind},
+    parameters::{ModelStep, SearchParams},
+    version_set_pool::{Pool, PrehashedSet},
 };
 
 /// A broken promise, and a shortest history that leads to it.
@@ -150,7 +150,9 @@ impl Explorer<'_> {
         let (slot, guarantee) = match violation {
             ViolationKind::LostWrite => (&mut self.report.lost_write, "acknowledged write lost"),
             ViolationKind::DotReused => (&mut self.report.dot_reused, "dot minted twice"),
-            ViolationKind::AppliedTwice => (&mut self.report.applied_twice, "request applied twice"),
+            ViolationKind::AppliedTwice => {
+                (&mut self.report.applied_twice, "request applied twice")
+            }
         };
         if slot.is_some() {
             return;

@@ -27,7 +27,7 @@ use quorate_core::model::versions::{
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::version_set_pool::{PrehashedSet, PoolId, Pool, WriteSet};
+use super::version_set_pool::{Pool, PoolId, PrehashedSet, WriteSet};
 
 const NODES: usize = 3;
 const OWNERS: std::ops::Range<u8> = 0..2;
@@ -205,7 +205,9 @@ pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
             }
             states.push(next);
             origins.push((u32::try_from(at).expect("memory ends first"), step));
-            let back = search.is_resurrected(&next).then_some("a deleted value is back");
+            let back = search
+                .is_resurrected(&next)
+                .then_some("a deleted value is back");
             if let Some(problem) = lost.or(back) {
                 violation = Some((problem, trace_back(&origins)));
                 break;
@@ -294,8 +296,9 @@ impl GcSearch {
         };
         let open = |node: &u8| !state.nodes[usize::from(*node)].fenced;
         if agreed || !self.uses_rule(GcRule::FenceAfterVotes) {
-            let free =
-                |node: &u8| *node != NON_OWNER || stored(NON_OWNER) == 0 || !self.uses_rule(GcRule::NoHints);
+            let free = |node: &u8| {
+                *node != NON_OWNER || stored(NON_OWNER) == 0 || !self.uses_rule(GcRule::NoHints)
+            };
             let may = (0..3).filter(|node| open(node) && free(node));
             steps.extend(may.map(|node| GcStep::Fence { node }));
         }
@@ -316,8 +319,12 @@ impl GcSearch {
     /// Returns the key's state that the read in progress would send to a replica as a read repair now.
     fn repair_message(&self, state: &GcState) -> SentState {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
-        let after_fence = state.read.after_fence || (node.fenced && !self.uses_rule(GcRule::EpochFromReadStart));
-        SentState { after_fence, ..state.read }
+        let after_fence =
+            state.read.after_fence || (node.fenced && !self.uses_rule(GcRule::EpochFromReadStart));
+        SentState {
+            after_fence,
+            ..state.read
+        }
     }
 
     /// Applies a step to the state. Returns a description of the loss if the step lost a value.
@@ -329,7 +336,10 @@ impl GcSearch {
                 let node = state.nodes[usize::from(node)];
                 let stored = node.store;
                 let after_fence = node.fenced;
-                state.messages[usize::from(slot)] = SentState { state: stored, after_fence };
+                state.messages[usize::from(slot)] = SentState {
+                    state: stored,
+                    after_fence,
+                };
             }
             GcStep::Deliver { slot, to } => {
                 let message = state.messages[usize::from(slot)].state;
@@ -351,7 +361,10 @@ impl GcSearch {
                 let node = state.nodes[usize::from(from)];
                 let stored = node.store;
                 let after_fence = node.fenced;
-                state.response = SentState { state: stored, after_fence };
+                state.response = SentState {
+                    state: stored,
+                    after_fence,
+                };
                 state.has_response = true;
             }
             GcStep::MergeResponse => self.merge_response(state),
@@ -388,7 +401,11 @@ impl GcSearch {
             .pool
             .memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
                 let [local, incoming] = ids.map(|id| pool.version_set(id));
-                let received = receive(local, incoming?.clone(), &mut dot_allocator(to, node.epochs));
+                let received = receive(
+                    local,
+                    incoming?.clone(),
+                    &mut dot_allocator(to, node.epochs),
+                );
                 let received = received.expect("there are epochs left");
                 let events = ids.map(|id| pool.writes(id));
                 Some((

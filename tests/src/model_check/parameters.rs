@@ -164,7 +164,9 @@ impl fmt::Display for ModelStep {
             }
             Self::Retry { write, node } => write!(f, "v{write} repeated at {}", name(node)),
             Self::Get { client, node } => write!(f, "c{client} gets at {}", name(node)),
-            Self::TakeWriteContext { client, node } => write!(f, "c{client} is answered by {}", name(node)),
+            Self::TakeWriteContext { client, node } => {
+                write!(f, "c{client} is answered by {}", name(node))
+            }
             Self::Replicate { from, to } => write!(f, "{} -> {}", name(from), name(to)),
             Self::HandOff { to } => write!(f, "F hands off to {} and drops", name(to)),
             Self::Sync { node } => write!(f, "{} syncs", name(node)),

@@ -224,7 +224,11 @@ impl OwnerChange {
 
     /// Returns the owners of the key after the change.
     fn final_owners(&self, state: &TransitionState) -> NodeSet {
-        if state.aborted { OLD_OWNERS } else { self.new_owners() }
+        if state.aborted {
+            OLD_OWNERS
+        } else {
+            self.new_owners()
+        }
     }
 
     /// Returns the two sets of owners in which a write needs its quorum under this ring.
@@ -269,10 +273,13 @@ impl OwnerChange {
             }
         }
         if state.writer_epoch == 0 {
-            steps.extend((STABLE..=state.agreed_epoch).map(|epoch| TransitionStep::BeginWrite { epoch }));
+            steps.extend(
+                (STABLE..=state.agreed_epoch).map(|epoch| TransitionStep::BeginWrite { epoch }),
+            );
         } else if !state.acked {
             steps.extend(
-                (state.writer_epoch + 1..=state.agreed_epoch).map(|epoch| TransitionStep::Replan { epoch }),
+                (state.writer_epoch + 1..=state.agreed_epoch)
+                    .map(|epoch| TransitionStep::Replan { epoch }),
             );
             let (one, other) = self.write_owners(state, state.writer_epoch);
             let open = (one | other) & !state.acks;

@@ -69,12 +69,19 @@ impl TestBinaries {
         let listed = Command::new(&self.scenarios).arg("--list").output()?;
         let listed = String::from_utf8_lossy(&listed.stdout);
         let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
-        Ok(paths.map(|path| Detector::Scenario(path.to_owned())).collect())
+        Ok(paths
+            .map(|path| Detector::Scenario(path.to_owned()))
+            .collect())
     }
 
     /// Runs one test (`detector`) with the named mutant switched on; an empty name switches none on. `limit` is
     /// CPU time, so a busy machine does not make the test fail.
-    pub(super) fn run(&self, detector: &Detector, mutant_name: &str, limit: Duration) -> io::Result<Output> {
+    pub(super) fn run(
+        &self,
+        detector: &Detector,
+        mutant_name: &str,
+        limit: Duration,
+    ) -> io::Result<Output> {
         let (program, arguments) = match detector {
             Detector::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
             Detector::Seed { seed, variant } => (

@@ -135,7 +135,9 @@ impl Mutant {
                 (PatchSection::Replace, "END") => part = PatchSection::Outside,
                 (PatchSection::Find, _) => edit.expect("begun").find.push(line.trim().to_owned()),
                 (PatchSection::Replace, _) => edit.expect("begun").replace.push(line.to_owned()),
-                (PatchSection::Outside, _) => return Err(wrong("a line outside of FIND and REPLACE")),
+                (PatchSection::Outside, _) => {
+                    return Err(wrong("a line outside of FIND and REPLACE"));
+                }
             }
         }
         if part != PatchSection::Outside || edits.is_empty() {
@@ -174,7 +176,11 @@ impl Mutant {
 
     /// Returns the bodies of the functions that this mutant changes in a file, by the line at which they
     /// begin.
-    fn mutated_bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
+    fn mutated_bodies(
+        &self,
+        file: &str,
+        lines: &[&str],
+    ) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
             let lost = |times| self.not_unique(edit, times);

@@ -52,7 +52,12 @@ impl ResultsTable {
     }
 
     /// Replaces the result of one mutant, and writes the file.
-    pub(super) fn record(&mut self, mutant_name: &str, detector: &str, failure: &str) -> io::Result<()> {
+    pub(super) fn record(
+        &mut self,
+        mutant_name: &str,
+        detector: &str,
+        failure: &str,
+    ) -> io::Result<()> {
         if let Some([_, old_detector, old_failure]) = self.rows.get_mut(mutant_name) {
             detector.clone_into(old_detector);
             failure.clone_into(old_failure);

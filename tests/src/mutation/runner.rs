@@ -23,8 +23,8 @@ use super::{
     MutationError,
     detector::{Detector, TestBinaries},
     mutant::{self, Mutant},
-    scratch::ScratchWorkspace,
     results_table::ResultsTable,
+    scratch::ScratchWorkspace,
 };
 use crate::options::sites::FIRST_SEED_WITH_SITES;
 
@@ -75,7 +75,10 @@ struct MutantSearch<'a, Say> {
 /// # Errors
 ///
 /// If a mutant cannot be inserted or built, or a file cannot be read or written.
-pub fn run_mutants(options: &MutationOptions, print: impl Fn(&str) + Sync) -> Result<bool, MutationError> {
+pub fn run_mutants(
+    options: &MutationOptions,
+    print: impl Fn(&str) + Sync,
+) -> Result<bool, MutationError> {
     let mutants = mutant::all(&options.source)?;
     for name in &options.only {
         if !mutants.iter().any(|mutant| mutant.name == *name) {
@@ -108,7 +111,11 @@ pub fn write_mutated_copy(
     mutants.retain(Mutant::has_switch);
     mutants.extend(unswitched.cloned());
     let mutated = mutant::mutate(&mutants, &options.source)?;
-    Ok(ScratchWorkspace::new(&options.source, &options.scratch, mutated)?)
+    Ok(ScratchWorkspace::new(
+        &options.source,
+        &options.scratch,
+        mutated,
+    )?)
 }
 
 /// Runs the test command of each mutant, first without the mutant. Returns true if each command fails with
@@ -205,8 +212,13 @@ impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
 
     fn search(&self, mutant: &Mutant) -> io::Result<()> {
         let mutant_name = &mutant.name;
-        let last = self.table.lock().expect(POISONED).last_detector(mutant_name);
-        let detectors = ordered_detectors(&last, self.options.seeds, mutant.needs_sites, &self.tests);
+        let last = self
+            .table
+            .lock()
+            .expect(POISONED)
+            .last_detector(mutant_name);
+        let detectors =
+            ordered_detectors(&last, self.options.seeds, mutant.needs_sites, &self.tests);
         for (tries, detector) in (1..).zip(detectors).take(self.options.tries) {
             let output = self.programs.run(&detector, mutant_name, TIME_MAX)?;
             if output.status.success() || !self.passes_without_mutant(&detector)? {
@@ -251,7 +263,12 @@ impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
 
 /// Returns the tests to run against one mutant, in the order in which they are tried. `last` is the name
 /// of the test that found the mutant last time.
-fn ordered_detectors(last: &str, seeds: u64, needs_sites: bool, tests: &[Detector]) -> Vec<Detector> {
+fn ordered_detectors(
+    last: &str,
+    seeds: u64,
+    needs_sites: bool,
+    tests: &[Detector],
+) -> Vec<Detector> {
     let seed = last.strip_prefix("seed ").and_then(|rest| {
         let number = rest.split(',').next()?;
         number.parse::<u64>().ok()
@@ -378,11 +395,17 @@ esac
         };
         assert!(run("sh tests/program").unwrap());
         assert!(!run("true").unwrap());
-        assert!(matches!(run("false"), Err(MutationError::FailsWithoutMutant(_))));
+        assert!(matches!(
+            run("false"),
+            Err(MutationError::FailsWithoutMutant(_))
+        ));
     }
 
     fn order(last: &str) -> Vec<String> {
-        let tests = [Detector::Scenario("a::b".into()), Detector::Scenario("c".into())];
+        let tests = [
+            Detector::Scenario("a::b".into()),
+            Detector::Scenario("c".into()),
+        ];
         let detectors = ordered_detectors(last, 2, false, &tests);
         detectors.iter().map(Detector::to_string).collect()
     }
@@ -391,7 +414,10 @@ esac
     fn multi_site_mutant_tries_site_seeds_and_scenarios_first() {
         let [other, site] = ["gc::a", "sites::b"].map(|path| Detector::Scenario(path.into()));
         let detectors = ordered_detectors("", 1, true, &[other.clone(), site.clone()]);
-        assert_eq!(detectors, [Detector::seed(FIRST_SEED_WITH_SITES), site, other]);
+        assert_eq!(
+            detectors,
+            [Detector::seed(FIRST_SEED_WITH_SITES), site, other]
+        );
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_core::model::limits::Limits;
 
 use super::{
-    FaultClasses, DataOptions, DiskOptions, DirFaults, MS, NemesisOptions, NetOptions, Options,
-    StrongOptions, AntiEntropyOptions, US, WorkloadOptions,
+    AntiEntropyOptions, DataOptions, DirFaults, DiskOptions, FaultClasses, MS, NemesisOptions,
+    NetOptions, Options, StrongOptions, US, WorkloadOptions,
 };
 use crate::world::rng::Rng;
 

@@ -50,7 +50,8 @@ impl Options {
 
     /// Adds the clients of expiring keys. Their model is exact, so no acknowledged copy may be lost.
     pub(super) fn with_expiring_keys(mut self) -> Self {
-        if self.keeps_true_time() && self.dir_faults == DirFaults::NONE && self.node_loss.is_none() {
+        if self.keeps_true_time() && self.dir_faults == DirFaults::NONE && self.node_loss.is_none()
+        {
             self.data.expiring_keys = true;
             self.data.expiring_ttl_ms = *Rng::new(self.seed, 0x11f0).pick(&[0, 0, 0, 6_000]);
             // They take their share of the load from the main workload.
@@ -79,7 +80,8 @@ impl Options {
         let usual = limits.tree_depth_thresholds;
         limits.tree_depth_thresholds =
             *Rng::new(self.seed, 0xdee9).pick(&[usual, usual, [1, 1], [4, 6], [5, 7]]);
-        limits.recent_increments = *rng.pick(&[1, 4, limits.recent_increments, limits.recent_increments]);
+        limits.recent_increments =
+            *rng.pick(&[1, 4, limits.recent_increments, limits.recent_increments]);
         self.data.feed_ms = *rng.pick(&[
             0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000,
         ]);

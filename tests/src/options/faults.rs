@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::model::limits::Limits;
 use quorate_ring::Phase;
 
-use super::{FaultClasses, DirFaults, LossTiming, MB, MS, Options, AntiEntropyOptions, US};
+use super::{AntiEntropyOptions, DirFaults, FaultClasses, LossTiming, MB, MS, Options, US};
 use crate::world::rng::Rng;
 
 impl Options {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_core::model::limits::Limits;
 
-use super::{FaultClasses, DirFaults, MS, Options, StrongOptions, US};
+use super::{DirFaults, FaultClasses, MS, Options, StrongOptions, US};
 use crate::world::rng::Rng;
 
 impl Options {
@@ -66,7 +66,8 @@ impl Options {
             self = self.disk_loss(&mut rng);
         }
         self.classes.hanging_reads = hangs;
-        self.classes.crash_in_quarantine = self.dir_faults != DirFaults::NONE && rng.chance(400_000);
+        self.classes.crash_in_quarantine =
+            self.dir_faults != DirFaults::NONE && rng.chance(400_000);
         if rng.chance(300_000) {
             self.disk.completion_delay_mean = *rng.pick(&[50 * US, 500 * US, 5 * MS]);
         }

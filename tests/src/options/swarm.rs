@@ -10,7 +10,7 @@ use quorate_core::model::limits::Limits;
 use quorate_ring::Phase;
 use quorate_wire::Mode;
 
-use super::{FaultClasses, DataOptions, LossTiming, MS, Options, StrongOptions, WorkloadOptions};
+use super::{DataOptions, FaultClasses, LossTiming, MS, Options, StrongOptions, WorkloadOptions};
 use crate::world::rng::Rng;
 
 /// The approximate number of operations in a focused run.

@@ -11,7 +11,7 @@
 
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 pub(crate) const GUARANTEE: &str = "availability";
 /// A request that takes longer than this many nanoseconds counts as having waited for an unreachable node.

@@ -10,7 +10,7 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::ClusterConfig;
 use quorate_wire::{BucketChange, BucketInfo, ErrorCode};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "buckets (P6, W8)";
 
@@ -103,7 +103,11 @@ impl BucketOracle {
         let changed: Vec<String> = names
             .into_iter()
             .filter(|name| before.get(name).map(settings) != self.current.get(name).map(settings))
-            .filter(|name| self.requests.values().any(|requested| requested.name == *name))
+            .filter(|name| {
+                self.requests
+                    .values()
+                    .any(|requested| requested.name == *name)
+            })
             .collect();
         let fail = |detail: String| Err(Violation::new(GUARANTEE, at, detail));
         let name = match &changed[..] {
@@ -189,7 +193,8 @@ impl BucketOracle {
             None => Ok(()),
             Some(epoch) => {
                 let requested = self.requests.get(&change_id);
-                let detail = format!("{requested:?} was refused ({code:?}) and made in epoch {epoch}");
+                let detail =
+                    format!("{requested:?} was refused ({code:?}) and made in epoch {epoch}");
                 Err(Violation::new(GUARANTEE, at, detail))
             }
         }
@@ -204,7 +209,10 @@ impl BucketOracle {
         if self.current.is_empty() || self.current.values().eq(listed) {
             return Ok(());
         }
-        let detail = format!("{node} knows {listed:?}, and agreed on is {:?}", self.current);
+        let detail = format!(
+            "{node} knows {listed:?}, and agreed on is {:?}",
+            self.current
+        );
         Err(Violation::new(GUARANTEE, at, detail))
     }
 }

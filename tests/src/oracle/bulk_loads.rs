@@ -19,7 +19,7 @@ use quorate_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Violation, CheckResult, exemptions::exempt_if, rollbacks::RollbackOracle};
+use super::{CheckResult, Violation, exemptions::exempt_if, rollbacks::RollbackOracle};
 use crate::{
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{World, clock::unix_ms, key_layout::TOKEN_SEED},
@@ -61,13 +61,19 @@ fn marker_value(generation: &str) -> u64 {
 fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
     let json: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
     let number = json.get("mark").unwrap_or(&json).as_u64();
-    number.is_some_and(|number| number != 0 && number.is_multiple_of(marker_value(&served_generation(bucket))))
+    number.is_some_and(|number| {
+        number != 0 && number.is_multiple_of(marker_value(&served_generation(bucket)))
+    })
 }
 
 /// True if a write to these contents would stay until an operator knows of it.
 fn keeps_writes(bucket: &Bucket, generation: &str) -> bool {
     let is_marked = |kept: &KeptContents| kept.contents == generation && kept.may_have_late_writes;
-    (served_generation(bucket) == generation && bucket.info.open_load().is_none_or(|bulk_load| !bulk_load.confirmed))
+    (served_generation(bucket) == generation
+        && bucket
+            .info
+            .open_load()
+            .is_none_or(|bulk_load| !bulk_load.confirmed))
         || bucket.info.kept().iter().any(is_marked)
 }
 
@@ -216,7 +222,9 @@ impl World {
                     .first()
                     .and_then(|sibling| sibling.value.as_ref())
                 {
-                    Some(value) => oracle.since(known).any(|bucket| is_from_served(value, bucket)),
+                    Some(value) => oracle
+                        .since(known)
+                        .any(|bucket| is_from_served(value, bucket)),
                     None => oracle.may_be_empty(known),
                 }
             }
@@ -228,7 +236,8 @@ impl World {
                 let is_corrupt = |item: &KeyItem| {
                     let token = Token::of(TOKEN_SEED, BUCKET, &item.key).get();
                     let mut corruptions = self.corruptions.iter();
-                    item.digest.is_none() && corruptions.any(|it| it.affects_token(first, token, since))
+                    item.digest.is_none()
+                        && corruptions.any(|it| it.affects_token(first, token, since))
                 };
                 imported.clone().count() == KEYS.len()
                     || oracle.may_be_empty(known)
@@ -285,7 +294,8 @@ mod tests {
             bucket: BUCKET.to_owned(),
             ..WriteRequest::default()
         });
-        let rejection = Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
+        let rejection =
+            Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
         for node in 0..3 {
             world.processes[node].clock.set_offset(3_600_000);
             world.check_bulk_load(1, 1, &put, &rejection).unwrap();

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::model::versions::{Dot, VersionVector};
 
-use super::{Violation, CheckResult, SiblingList, exempt_if, idempotence::OP_ID_FORGOTTEN};
+use super::{CheckResult, SiblingList, Violation, exempt_if, idempotence::OP_ID_FORGOTTEN};
 use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "causality (P2, W1, W4)";
@@ -25,7 +25,13 @@ pub struct CausalityOracle {
 }
 
 /// Records a dot that a node has minted, and checks that no other operation has the same dot.
-pub fn check_unique_dot(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
+pub fn check_unique_dot(
+    history: &mut History,
+    key: u32,
+    dot: Dot,
+    op: OpIndex,
+    at: u64,
+) -> CheckResult {
     if let Some(before) = history.dots[index_of(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
         return Err(Violation::new(GUARANTEE, at, detail));

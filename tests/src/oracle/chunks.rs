@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_core::storage::{Table, chunks};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 use crate::process::Process;
 
 pub(super) const GUARANTEE: &str = "pieces (P1)";

@@ -7,9 +7,9 @@ use quorate_core::{message::Message, node::Node};
 use quorate_ring::{NodeId, Ring};
 use quorate_wire::{GetReply, WriteReply};
 
-use super::{Violation, CheckResult, timestamps};
+use super::{CheckResult, Violation, timestamps};
 use crate::{
-    clients::history::{Op, IdReuse},
+    clients::history::{IdReuse, Op},
     process::Input,
     world::{World, clock::unix_ms},
 };
@@ -65,7 +65,8 @@ impl World {
         // Monotonic clocks gain less than a millisecond per second.
         let plausible =
             correct_ms - BEHIND_MAX_MS..=correct_ms + SKEW_MAX_MS + self.now / 1_000_000_000;
-        let problem = if !was_confirmed && !rings.any(|ring| self.has_majority_readings(node, ring)) {
+        let problem = if !was_confirmed && !rings.any(|ring| self.has_majority_readings(node, ring))
+        {
             "without a majority of the clocks"
         } else if !plausible.contains(&time_ms) && self.has_correct_time() {
             "although most clocks are correct"
@@ -124,7 +125,8 @@ impl World {
         let is_checked = op.ttl_ms > 0
             && op.reuse == IdReuse::No
             && self.workload.time_offset_ms == self.options.wall_shift_ms;
-        let Some(version) = super::phantom_values::created_value(reply).filter(|_| is_checked) else {
+        let Some(version) = super::phantom_values::created_value(reply).filter(|_| is_checked)
+        else {
             return Ok(());
         };
         let date_ms = op.id.and_then(|id| timestamps::date_ms(id.id));

@@ -14,7 +14,7 @@
 use quorate_wire::{Condition, ErrorCode, WriteReply};
 
 use super::{
-    Violation, CheckResult, SiblingList, exempt_if, expiry,
+    CheckResult, SiblingList, Violation, exempt_if, expiry,
     phantom_values::created_value,
     read_consistency::{LOST_DURING_READ, ReadOracle},
 };
@@ -43,14 +43,23 @@ pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
 
 /// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.
-pub fn check_siblings(history: &History, session: &ReadOracle, listing: &SiblingList) -> CheckResult {
+pub fn check_siblings(
+    history: &History,
+    session: &ReadOracle,
+    listing: &SiblingList,
+) -> CheckResult {
     for &index in &listing.ops {
         check_precondition(history, session, index, listing)?;
     }
     Ok(())
 }
 
-fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, listing: &SiblingList) -> CheckResult {
+fn check_precondition(
+    history: &History,
+    session: &ReadOracle,
+    index: OpIndex,
+    listing: &SiblingList,
+) -> CheckResult {
     let op = history.op(index);
     // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
     // earlier writes, and a retry may meet its own first attempt.
@@ -61,12 +70,17 @@ fn check_precondition(history: &History, session: &ReadOracle, index: OpIndex, l
     let read_quorum = (n - op.w + 1).max(n / 2 + 1);
     for known in &op.frontier {
         let other = history.op(known.op);
-        let once = other.dots.len() < 2 && !other.delete && !expiry::may_be_expired(other, listing.at);
+        let once =
+            other.dots.len() < 2 && !other.delete && !expiry::may_be_expired(other, listing.at);
         let lives = known.op != index && listing.ops.contains(&known.op);
         if once
             && lives
             && session.must_see(op.key, read_quorum, known)
-            && !exempt_if(session.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
+            && !exempt_if(
+                session.lost_since(op.key, op.started),
+                GUARANTEE,
+                LOST_DURING_READ,
+            )
         {
             let detail = format!(
                 "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
@@ -108,7 +122,9 @@ pub fn check_rejection(
                 .iter()
                 .any(|known| had_seen(known.op) && session.must_see(key, read_quorum, known));
             let raced_with_loss = session.lost_since(key, op.started);
-            lives && saw_all_writes(history, index) && !exempt_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
+            lives
+                && saw_all_writes(history, index)
+                && !exempt_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)
         }
     };
     if wrong {

@@ -5,7 +5,7 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 use crate::clients::history::{History, OpIndex};
 
 const GUARANTEE: &str = "contexts (P1, P2, W20)";

@@ -3,7 +3,7 @@
 //! Nobody needs to read the keys: the comparison of Merkle trees repairs stale replicas. Versions
 //! and version vectors must be equal. The operation ids that a record remembers may differ.
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "convergence (P5, W10)";
 

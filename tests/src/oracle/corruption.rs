@@ -15,9 +15,9 @@ use quorate_core::{
 use quorate_wire::Request;
 
 use super::{
-    durability, exempt_if,
+    bulk_loads, durability, exempt_if,
     lost_ranges::{LostRecord, ReplicaLocator, contains, overlap},
-    merkle, bulk_loads,
+    merkle,
 };
 use crate::{
     clients::history::{OpIndex, index_of},
@@ -107,11 +107,14 @@ impl World {
     /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
     fn has_uncovered_gap(&self, node: usize) -> bool {
         self.processes[node].disk.gaps().into_iter().any(|gap| {
-            let mut lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
+            let mut lost = self
+                .corruptions
+                .iter()
+                .flat_map(|corruption| &corruption.gaps);
             lost.any(|(block, _)| overlap(gap, *block))
-                && gap
-                    .bucket
-                    .is_some_and(|id| ReplicaLocator::new(self.rings.newest()).has_single_replica(id))
+                && gap.bucket.is_some_and(|id| {
+                    ReplicaLocator::new(self.rings.newest()).has_single_replica(id)
+                })
         })
     }
 
@@ -144,8 +147,13 @@ impl World {
 
     /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
     fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
-        self.corruptions[node].lost_records.retain(|lost| !matches(&lost.key));
-        let lost = self.corruptions.iter_mut().flat_map(|corruption| &mut corruption.lost_records);
+        self.corruptions[node]
+            .lost_records
+            .retain(|lost| !matches(&lost.key));
+        let lost = self
+            .corruptions
+            .iter_mut()
+            .flat_map(|corruption| &mut corruption.lost_records);
         for lost in lost.filter(|lost| matches(&lost.key)) {
             lost.copies.retain(|(holder, _)| *holder != node);
         }
@@ -181,7 +189,11 @@ impl World {
                 corruption.rebuilt_at = Some(now);
             }
             let open = disk.gaps();
-            for (gap, repaired_at) in corruption.gaps.iter_mut().filter(|(_, at)| *at == NOT_REPAIRED) {
+            for (gap, repaired_at) in corruption
+                .gaps
+                .iter_mut()
+                .filter(|(_, at)| *at == NOT_REPAIRED)
+            {
                 if open.iter().any(|other| overlap(*gap, *other)) {
                     continue;
                 }
@@ -239,8 +251,11 @@ impl World {
     /// Returns whether a node's copy of a plain key was damaged at any time from `since` on.
     pub(crate) fn is_corrupt(&self, node: usize, key: u32, since: u64) -> bool {
         let corruption = &self.corruptions[node];
-        let record = corruption.records.get(&self.layout.record_keys[index_of(key)]);
-        corruption.affects_directory(since) || record.is_some_and(|record| since <= record.repaired_at)
+        let record = corruption
+            .records
+            .get(&self.layout.record_keys[index_of(key)]);
+        corruption.affects_directory(since)
+            || record.is_some_and(|record| since <= record.repaired_at)
     }
 
     /// Returns whether a node's Merkle trees may still include a damaged copy of a plain key that it no
@@ -249,7 +264,9 @@ impl World {
         let corruption = &self.corruptions[node];
         let mut keys = self.layout.record_keys.iter().zip(&self.layout.owners);
         corruption.has_stale_tree
-            && keys.any(|(key, owners)| corruption.records.contains_key(key) && !owners.contains(&node))
+            && keys.any(|(key, owners)| {
+                corruption.records.contains_key(key) && !owners.contains(&node)
+            })
     }
 
     /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
@@ -308,7 +325,8 @@ impl World {
         matches: impl Fn(&RecordKey) -> bool,
     ) -> bool {
         let corruption = &self.corruptions[node];
-        let applies = corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
+        let applies =
+            corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
         exempt_if(applies, guarantee, "the disk was damaged")
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::model::versions::counter::WindowEnd;
 
-use super::{Violation, CheckResult, exempt_if, retries::RETRY_WINDOW};
+use super::{CheckResult, Violation, exempt_if, retries::RETRY_WINDOW};
 
 const GUARANTEE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
@@ -68,9 +68,12 @@ impl AppliedIncrement<'_> {
         let may_count = |other: &Increment| {
             let deleted = other.deleted_on.get(self.node);
             // The second copy of a deleted increment keeps its window open, with a sum of zero.
-            other.times_applied > 1 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
+            other.times_applied > 1
+                || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
         };
-        let mut window = others.iter().filter(|other| other.expiries.contains(&self.expiry));
+        let mut window = others
+            .iter()
+            .filter(|other| other.expiries.contains(&self.expiry));
         let joins = earliest_ms < self.expiry.0 && window.any(may_count);
         let fits = |ttl_ms: &u64| {
             let after = |ms: u64| {
@@ -141,16 +144,25 @@ impl CounterRead<'_> {
                 .expiries
                 .iter()
                 .all(|end| end.0 < self.during_ms.start() - SKEW_MS);
-            let least = i64::from(holds(known.visible_since) && !known.may_be_deleted && !may_be_over);
-            let most = i64::from(known.unrejected_attempts > 0 && known.times_applied > 0 && !holds(known.deleted_since));
-            let is_repeated = known.unrejected_attempts > 0 && known.times_applied > 1 && count <= known.times_applied.into();
+            let least =
+                i64::from(holds(known.visible_since) && !known.may_be_deleted && !may_be_over);
+            let most = i64::from(
+                known.unrejected_attempts > 0
+                    && known.times_applied > 0
+                    && !holds(known.deleted_since),
+            );
+            let is_repeated = known.unrejected_attempts > 0
+                && known.times_applied > 1
+                && count <= known.times_applied.into();
             let is_exempt = || {
                 exempt_if(
                     known.is_late,
                     GUARANTEE,
                     "an attempt arrived after tombstone_age",
                 ) || exempt_if(
-                    self.may_forget_ids && known.is_acknowledged && known.began + RETRY_WINDOW < self.at,
+                    self.may_forget_ids
+                        && known.is_acknowledged
+                        && known.began + RETRY_WINDOW < self.at,
                     GUARANTEE,
                     "a share forgot an acknowledged increment",
                 )
@@ -195,7 +207,13 @@ mod tests {
 
     #[test]
     fn counter_value_decodes_to_count_per_increment() {
-        assert_eq!(increment_counts(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
-        assert_eq!(increment_counts(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
+        assert_eq!(
+            increment_counts(amount(0) + 2 * amount(1) + amount(3)),
+            [1, 2, 0, 1]
+        );
+        assert_eq!(
+            increment_counts(amount(INCREMENTS_MAX - 1)).len(),
+            INCREMENTS_MAX
+        );
     }
 }

@@ -5,14 +5,19 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Violation, CheckResult, SiblingList};
+use super::{CheckResult, SiblingList, Violation};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 const GUARANTEE: &str = "unknown outcome (P6, W17)";
 
 /// Records an attempt that was answered with an error other than `unknown_outcome`, and checks that a
 /// refused operation has no dot.
-pub fn check_rejection(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
+pub fn check_rejection(
+    history: &mut History,
+    index: OpIndex,
+    code: ErrorCode,
+    at: u64,
+) -> CheckResult {
     let op = &mut history.ops[index.index()];
     op.rejections += 1;
     if op.rejections < op.attempts || op.outcome != OpStatus::Unknown {

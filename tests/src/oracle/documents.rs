@@ -89,7 +89,10 @@ impl DocumentHistory {
         let required = (0..self.writes.len()).filter(|write| self.must_be_visible(*write, reader));
         let visible = fields.values().map(|(_, write)| write);
         let visible_writes = required.chain(visible).chain(reader.write).collect();
-        let view = CheckedRead { fields, visible_writes };
+        let view = CheckedRead {
+            fields,
+            visible_writes,
+        };
         let first_problem = self
             .find_phantom(&view.fields, reader)
             .or_else(|| self.find_lost_value(&view, reader.at))
@@ -135,7 +138,9 @@ impl DocumentHistory {
     fn may_expire_early(&self, write: usize, at: u64) -> bool {
         let may_win = |applied: &u64| self.writes[write].began <= applied + DATE_ERROR;
         let mut writes = self.writes.iter();
-        writes.any(|other| self.may_be_expired(other, at) && other.applied.last().is_some_and(may_win))
+        writes.any(|other| {
+            self.may_be_expired(other, at) && other.applied.last().is_some_and(may_win)
+        })
     }
 
     fn must_be_visible(&self, write: usize, reader: ReadInfo) -> bool {
@@ -194,7 +199,9 @@ impl DocumentHistory {
         }
         let (path, write) = fields.values().find(|(path, write)| {
             self.writes.get(*write).is_none_or(|write| {
-                write.unrejected_attempts == 0 || write.applied.is_empty() || !write.change.sets(path)
+                write.unrejected_attempts == 0
+                    || write.applied.is_empty()
+                    || !write.change.sets(path)
             })
         })?;
         Some(format!("{path} = {write} was never written, or refused"))
@@ -203,7 +210,8 @@ impl DocumentHistory {
     fn find_lost_value(&self, view: &CheckedRead, at: u64) -> Option<String> {
         view.visible_writes.iter().find_map(|write| {
             let mut paths = self.writes[*write].change.leaves.iter();
-            let path = paths.find(|path| !self.is_present_or_replaced(&view.fields, *write, path, at))?;
+            let path =
+                paths.find(|path| !self.is_present_or_replaced(&view.fields, *write, path, at))?;
             Some(format!("{path} = {write} is lost"))
         })
     }

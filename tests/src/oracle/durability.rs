@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Violation, CheckResult, exempt_if};
+use super::{CheckResult, Violation, exempt_if};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const GUARANTEE: &str = "durability (P1, W2)";
@@ -62,9 +62,7 @@ pub fn check_ack(history: &History, ack: &Ack<'_>) -> CheckResult {
             ack.primaries, op.pw
         ));
     }
-    let non_owners = distinct
-        .iter()
-        .filter(|name| !ack.owners.contains(name));
+    let non_owners = distinct.iter().filter(|name| !ack.owners.contains(name));
     if usize::from(ack.hinted) < non_owners.count() || (ack.hinted > 0 && !op.sloppy) {
         let detail = format!(
             "only {} may be fallbacks, not all are in the preference list",

@@ -7,8 +7,8 @@
 
 use quorate_core::model::versions::{SEEN_OPS_MAX, VersionSet};
 
-use super::{Violation, CheckResult, SiblingList, exempt_if};
-use crate::clients::history::{History, Op, OpIndex, IdReuse};
+use super::{CheckResult, SiblingList, Violation, exempt_if};
+use crate::clients::history::{History, IdReuse, Op, OpIndex};
 
 const GUARANTEE: &str = "expiry (P4)";
 /// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
@@ -44,7 +44,11 @@ pub fn check_read(
         if op
             .expires
             .is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
-            && !exempt_if(op.reuse == IdReuse::Applied, GUARANTEE, "two values have one id")
+            && !exempt_if(
+                op.reuse == IdReuse::Applied,
+                GUARANTEE,
+                "two values have one id",
+            )
         {
             return violation(index, "is shown after its time");
         }
@@ -70,7 +74,12 @@ pub fn check_read(
 
 /// Checks a record that a node overwrites when the true time is `true_ms`. Unless the node has learned of a
 /// write, it must keep every value that has not expired, whatever its clock shows.
-pub fn check_no_early_removal(node: &str, [old, new]: [&VersionSet; 2], true_ms: u64, at: u64) -> CheckResult {
+pub fn check_no_early_removal(
+    node: &str,
+    [old, new]: [&VersionSet; 2],
+    true_ms: u64,
+    at: u64,
+) -> CheckResult {
     let early = new.siblings().find(|(dot, version)| {
         version.value.is_none()
             && Some(true_ms) < version.expires_at_ms

@@ -13,7 +13,7 @@ use quorate_core::{
 use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{Violation, CheckResult, exempt_if, read_consistency::LOST_DURING_READ};
+use super::{CheckResult, Violation, exempt_if, read_consistency::LOST_DURING_READ};
 use crate::{
     clients::feeds::{Consumer, FeedPoll},
     world::{World, key_layout::DOCUMENT_BUCKET},
@@ -86,9 +86,13 @@ impl World {
             let missing = self
                 .required_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
                 .next();
-            if let Some(op) =
-                missing.filter(|_| !exempt_if(self.read_oracle.raced_with_loss(&read), FRESHNESS_GUARANTEE, LOST_DURING_READ))
-            {
+            if let Some(op) = missing.filter(|_| {
+                !exempt_if(
+                    self.read_oracle.raced_with_loss(&read),
+                    FRESHNESS_GUARANTEE,
+                    LOST_DURING_READ,
+                )
+            }) {
                 let detail = format!(
                     "a current consumer lacks {op:?} of key {}, and has {versions:?}",
                     read.key
@@ -109,7 +113,8 @@ impl World {
         let has_reason = options.data.feed_ms < 600_000
             || options.limits.feed_bytes_max < 1 << 20
             || disks.any(|disk| {
-                disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY).is_some() || !disk.gaps().is_empty()
+                disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY).is_some()
+                    || !disk.gaps().is_empty()
             })
             || self.rings.newest().retired_directories(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))

@@ -16,7 +16,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
 use quorate_wire::{Request, Response};
 
-use super::{Violation, CheckResult, sites::bucket_of};
+use super::{CheckResult, Violation, sites::bucket_of};
 use crate::{
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{World, key_layout::TOKEN_SEED},
@@ -242,7 +242,8 @@ impl World {
                 .filter_map(|sibling| sibling.value.as_ref())
             {
                 let writer = oracle.writer_of(value);
-                if writer.is_none_or(|writer| writer.bucket_epoch.is_some_and(|then| then != created))
+                if writer
+                    .is_none_or(|writer| writer.bucket_epoch.is_some_and(|then| then != created))
                 {
                     let detail =
                         format!("the bucket of epoch {created} has the value of {writer:?}");

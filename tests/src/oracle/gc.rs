@@ -22,7 +22,7 @@ use quorate_core::{
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 pub(crate) const GUARANTEE: &str = "tombstone GC (P4, W11)";
 

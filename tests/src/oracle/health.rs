@@ -1,8 +1,8 @@
 //! Tracks since when each node has been healthy and each link open, and decides from that whether a
 //! request had to succeed.
 
-mod feed;
 mod failure_causes;
+mod feed;
 mod strong;
 
 use std::{
@@ -22,7 +22,10 @@ use crate::{
         workload::{Attempt, Call},
     },
     oracle::{
-        availability::{NodeCount, GUARANTEE, is_unavailable, check_rejection, check_not_stalled, unreadable_key},
+        availability::{
+            GUARANTEE, NodeCount, check_not_stalled, check_rejection, is_unavailable,
+            unreadable_key,
+        },
         exempt, exempt_if,
         read_consistency::PendingRead,
     },
@@ -316,7 +319,13 @@ impl World {
 
     /// Checks the refusal of a request whose quorum `promised` does not model: a conditional write, or a
     /// request that needs another site. It must succeed soon if all owners are healthy.
-    fn check_unmodelled_rejection(&mut self, node: usize, key: u32, waiting: &OpenRequest, error: &ErrorBody) {
+    fn check_unmodelled_rejection(
+        &mut self,
+        node: usize,
+        key: u32,
+        waiting: &OpenRequest,
+        error: &ErrorBody,
+    ) {
         let since = waiting
             .deadline
             .saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
@@ -330,11 +339,21 @@ impl World {
         let cause = cause.unwrap_or(FailureCause::Transient(
             "a conditional or cross-site request needs more rounds",
         ));
-        self.exempt_rejection(GUARANTEE, RequestRoute::of(node, key.into(), waiting), cause, error);
+        self.exempt_rejection(
+            GUARANTEE,
+            RequestRoute::of(node, key.into(), waiting),
+            cause,
+            error,
+        );
     }
 
     /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
-    pub(crate) fn check_availability(&mut self, node: usize, waiting: &OpenRequest, response: &Response) {
+    pub(crate) fn check_availability(
+        &mut self,
+        node: usize,
+        waiting: &OpenRequest,
+        response: &Response,
+    ) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
             // This is the response that the client asked for.
@@ -514,7 +533,9 @@ impl World {
                 && !owners.contains(other)
                 && responds(*other)
         });
-        let away = owners.iter().filter(|owner| self.is_unreachable(node, **owner));
+        let away = owners
+            .iter()
+            .filter(|owner| self.is_unreachable(node, **owner));
         let away = away.count() * usize::from(self.health.changed_at <= began);
         NodeCount {
             nodes: replicas + fallbacks.count().min(away),
@@ -589,7 +610,11 @@ impl World {
         let is_member = self.rings.newest().ring.member(id).is_some();
         let is_corrupt = |node: &usize| self.is_corrupt(*node, read.key, began);
         let is_busy = !self.options.has_default_limits()
-            && self.health.overloaded_at.iter().any(|at| *at >= Some(began));
+            && self
+                .health
+                .overloaded_at
+                .iter()
+                .any(|at| *at >= Some(began));
         let has_cause = !is_final_check
             || !is_member
             || is_busy
@@ -761,7 +786,11 @@ mod tests {
             .unregistered_at
             .expect("a process starts unregistered");
         for coordinator in [restarted, other] {
-            let replicas = |began| world.readable_nodes(coordinator, &read, began, world.now).replicas;
+            let replicas = |began| {
+                world
+                    .readable_nodes(coordinator, &read, began, world.now)
+                    .replicas
+            };
             assert_eq!(replicas(registered), 2);
             assert_eq!(replicas(registered + 1), 3);
         }

@@ -5,7 +5,7 @@
 //! The `durability` oracle checks at every acknowledgement that the counted hints are on disk. While the ring
 //! changes, a hint may go to other nodes than its owner; then any of them may cover it.
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 pub(crate) const GUARANTEE: &str = "hint obligations (W6, W7)";
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use quorate_wire::{ErrorCode, WriteReply};
 
-use super::{Violation, CheckResult, SiblingList, exempt_if};
-use crate::clients::history::{History, OpIndex, IdReuse, index_of};
+use super::{CheckResult, SiblingList, Violation, exempt_if};
+use crate::clients::history::{History, IdReuse, OpIndex, index_of};
 
 pub(crate) const GUARANTEE: &str = "idempotence (P6, W5)";
 
@@ -19,7 +19,8 @@ pub const OP_ID_WINDOW: usize = 32;
 
 /// The reason that oracles record when they tolerate a replaced value that has come back through a late
 /// retry.
-pub(super) const OP_ID_FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
+pub(super) const OP_ID_FORGOTTEN: &str =
+    "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
 pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
@@ -52,27 +53,35 @@ pub(super) fn check_reuse_of_live_id(
 /// nodes should refuse. It is tolerated if replicas may have forgotten the id, or if they know only the id
 /// and so take the second write for a retry. A retry also proceeds if no replica with the id responds:
 /// `is_disturbed` says whether a fault may have hidden one.
-pub fn check_reused_id(history: &History, index: OpIndex, is_disturbed: bool, at: u64) -> CheckResult {
+pub fn check_reused_id(
+    history: &History,
+    index: OpIndex,
+    is_disturbed: bool,
+    at: u64,
+) -> CheckResult {
     let op = history.op(index);
     let since = history.op_id_counts[index_of(op.key)] - op.ids_before;
-    let was_seen =
-        op.replaced.is_some() || history.was_seen(index) || op.may_vanish() || !op.timestamps.is_empty();
+    let was_seen = op.replaced.is_some()
+        || history.was_seen(index)
+        || op.may_vanish()
+        || !op.timestamps.is_empty();
     if exempt_if(
         was_seen,
         GUARANTEE,
         "an id is reused after its write may have been replaced",
-    ) || exempt_if(since > OP_ID_WINDOW, GUARANTEE, "an id is reused after many others")
-        || exempt_if(
-            is_disturbed || op.w == 1,
-            GUARANTEE,
-            "an id is reused while a quorum may miss it",
-        )
-        || exempt_if(
-            !op.acked_first_try,
-            GUARANTEE,
-            "the id of a sloppy, forwarded or repeated write is reused",
-        )
-    {
+    ) || exempt_if(
+        since > OP_ID_WINDOW,
+        GUARANTEE,
+        "an id is reused after many others",
+    ) || exempt_if(
+        is_disturbed || op.w == 1,
+        GUARANTEE,
+        "an id is reused while a quorum may miss it",
+    ) || exempt_if(
+        !op.acked_first_try,
+        GUARANTEE,
+        "the id of a sloppy, forwarded or repeated write is reused",
+    ) {
         return Ok(());
     }
     let detail = format!(
@@ -117,7 +126,9 @@ pub fn check_final_state(
             if let Some(back) = ops
                 .iter()
                 .filter(|&&op| op != index && history.replaces(&seen, op))
-                .find(|&&op| !exempt_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN))
+                .find(|&&op| {
+                    !exempt_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN)
+                })
             {
                 let detail = format!("key {key} still holds {back:?}, which {index:?} replaced");
                 return Err(Violation::new(GUARANTEE, at, detail));

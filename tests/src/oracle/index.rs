@@ -12,13 +12,13 @@ use quorate_core::{
 use quorate_wire::{Name, QueryReply};
 
 use super::{
-    Violation, CheckResult, exempt_if,
+    CheckResult, Violation, exempt_if,
     query_pages::SentQuery,
     read_consistency::{LOST_DURING_READ, PendingRead},
 };
 use crate::{
     clients::{
-        history::{OpIndex, IdReuse, index_of},
+        history::{IdReuse, OpIndex, index_of},
         index_terms,
     },
     world::World,
@@ -109,7 +109,8 @@ impl World {
         let id = self.index_id();
         let is_of_other_index = |entry: &Bytes| {
             index::record_of(entry).is_some_and(|key| {
-                Some(key.bucket) == self.layout.document_bucket || self.bulk_loads.oracle.retains(key.bucket.0)
+                Some(key.bucket) == self.layout.document_bucket
+                    || self.bulk_loads.oracle.retains(key.bucket.0)
             })
         };
         let mut surplus = Vec::new();
@@ -219,7 +220,11 @@ impl World {
             && writes
                 .flat_map(|op| positions(*op))
                 .all(|position| query.is_after_cursor(&position))
-            && !exempt_if(self.read_oracle.raced_with_loss(read), QUERY_GUARANTEE, LOST_DURING_READ)
+            && !exempt_if(
+                self.read_oracle.raced_with_loss(read),
+                QUERY_GUARANTEE,
+                LOST_DURING_READ,
+            )
     }
 
     /// Returns the missing values that a read must see, and that nothing may have replaced.
@@ -232,7 +237,9 @@ impl World {
         let stands = move |op: OpIndex| {
             let least = history.op(op).timestamps.iter().min();
             let outranks = |other: &OpIndex| {
-                *other != op && least.is_some() && least <= history.op(*other).timestamps.iter().max()
+                *other != op
+                    && least.is_some()
+                    && least <= history.op(*other).timestamps.iter().max()
             };
             // A client that sends another value under the same id may have replaced the first.
             !history.op(op).may_vanish()

@@ -9,10 +9,10 @@
 use quorate_core::model::versions::HlcTimestamp;
 
 use super::{
-    Violation, CheckResult, SiblingList,
+    CheckResult, SiblingList, Violation,
     durability::SITE_LOST,
     exempt_if,
-    read_consistency::{VisibleWrite, LOST_DURING_READ, PendingRead, ReadOracle},
+    read_consistency::{LOST_DURING_READ, PendingRead, ReadOracle, VisibleWrite},
 };
 use crate::clients::history::{History, OpIndex, OpStatus, index_of};
 
@@ -64,7 +64,10 @@ impl LwwOracle {
         };
         let frontier = &mut self.frontiers[index_of(op.key)];
         frontier.retain(|(old, known)| {
-            timestamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
+            timestamp < *old
+                || new.w < known.w
+                || new.at < known.at
+                || known.sites & !new.sites != 0
         });
         frontier.push((timestamp, new));
     }
@@ -79,7 +82,8 @@ impl LwwOracle {
         shown: &[OpIndex],
     ) -> CheckResult {
         let result = Self::check_current(history, session, read, listing, shown);
-        if result.is_err() && exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ) {
+        if result.is_err() && exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
+        {
             return Ok(());
         }
         result
@@ -114,7 +118,9 @@ impl LwwOracle {
                 return Err(Violation::new(GUARANTEE, listing.at, detail));
             }
         }
-        let timestamps = shown.iter().flat_map(|&index| &history.op(index).timestamps);
+        let timestamps = shown
+            .iter()
+            .flat_map(|&index| &history.op(index).timestamps);
         let forgotten = session.lww.as_ref();
         let forgotten = forgotten.and_then(|latest| latest.purged_timestamp(read.key));
         let reached = timestamps.max().copied().max(forgotten);
@@ -134,7 +140,11 @@ impl LwwOracle {
 
 /// Checks at the end that each key holds a timestamp at least as great as those of all writes
 /// acknowledged for it. `stored` returns the timestamp that a key holds.
-pub fn check_final_state(history: &History, stored: impl Fn(u32) -> Option<HlcTimestamp>, at: u64) -> CheckResult {
+pub fn check_final_state(
+    history: &History,
+    stored: impl Fn(u32) -> Option<HlcTimestamp>,
+    at: u64,
+) -> CheckResult {
     for (number, op) in (0_u32..).zip(&history.ops) {
         let stored = stored(op.key);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })

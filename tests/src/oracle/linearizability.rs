@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "linearizability (strong keys)";
 const STATES_MAX: usize = 2_000_000;
@@ -183,7 +183,8 @@ impl RegisterState {
             RegisterOp::Patch(patch, condition) => {
                 let (may, must) = self.satisfies(*condition);
                 let value = patched(self.value.as_deref(), patch).filter(|_| may);
-                let rejected = (!must || value.is_none()).then(|| (self.clone(), OpResult::Rejected));
+                let rejected =
+                    (!must || value.is_none()).then(|| (self.clone(), OpResult::Rejected));
                 let applied = value.map(|value| done(self.write_keeping_ttl(value), None));
                 applied.into_iter().chain(rejected).collect()
             }
@@ -199,13 +200,19 @@ impl RegisterState {
             RegisterOp::Increment(by) => {
                 let stored = self.value.as_deref().map_or(Some(0), parse_number);
                 match stored.and_then(|stored| stored.checked_add(*by)) {
-                    Some(sum) => vec![done(self.write_keeping_ttl(sum.to_string().into()), Some(sum))],
+                    Some(sum) => vec![done(
+                        self.write_keeping_ttl(sum.to_string().into()),
+                        Some(sum),
+                    )],
                     None => vec![(self.clone(), OpResult::Rejected)],
                 }
             }
             RegisterOp::Append(more) => {
                 let stored = self.value.as_deref().unwrap_or_default();
-                vec![done(self.write_keeping_ttl([stored, more].concat().into()), None)]
+                vec![done(
+                    self.write_keeping_ttl([stored, more].concat().into()),
+                    None,
+                )]
             }
         }
     }
@@ -400,7 +407,12 @@ impl Register {
     }
 
     /// Pushes every prefix that is one operation longer onto the search's stack, the likeliest one last.
-    fn extend(&self, mut prefix: PartialHistory, response: &ResponseEvent, stack: &mut Vec<PartialHistory>) {
+    fn extend(
+        &self,
+        mut prefix: PartialHistory,
+        response: &ResponseEvent,
+        stack: &mut Vec<PartialHistory>,
+    ) {
         if let Ok(position) = prefix.linearized_early.binary_search(&response.op) {
             prefix.linearized_early.remove(position);
             prefix.responses_matched += 1;
@@ -410,9 +422,10 @@ impl Register {
         ops.sort_by_key(|op| self.results.contains_key(op));
         ops.push(response.op);
         for op in ops {
-            let (Some(action), Err(position)) =
-                (self.actions.get(&op), prefix.linearized_early.binary_search(&op))
-            else {
+            let (Some(action), Err(position)) = (
+                self.actions.get(&op),
+                prefix.linearized_early.binary_search(&op),
+            ) else {
                 continue;
             };
             for (mut state, expected) in self
@@ -422,7 +435,10 @@ impl Register {
             {
                 self.merge_equivalent_states(&mut state);
                 let is_possible = match self.results.get(&op) {
-                    Some(result) => results_match(&expected, result) && result.version().is_none_or(|v| state.observe_version(v)),
+                    Some(result) => {
+                        results_match(&expected, result)
+                            && result.version().is_none_or(|v| state.observe_version(v))
+                    }
                     None => state != prefix.state,
                 };
                 if is_possible {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_wire::Name;
 
 use super::{
-    Violation, CheckResult, exempt_if,
+    CheckResult, Violation, exempt_if,
     read_consistency::{LOST_DURING_READ, PendingRead, ReadOracle},
 };
 use crate::clients::history::{History, OpIndex, index_of};
@@ -32,7 +32,12 @@ pub fn compare(
 
 /// Checks that a key listing was right to omit the key of `read`. The omission is wrong if a quorum read
 /// would have to return a value, unless a delete or an expiring value may have replaced that value.
-pub fn check_omitted_key(history: &History, session: &ReadOracle, read: &PendingRead, at: u64) -> CheckResult {
+pub fn check_omitted_key(
+    history: &History,
+    session: &ReadOracle,
+    read: &PendingRead,
+    at: u64,
+) -> CheckResult {
     let may_be_gone = |value: OpIndex| {
         let least = history.op(value).timestamps.iter().min();
         history.dots[index_of(read.key)].values().any(|&index| {
@@ -47,7 +52,9 @@ pub fn check_omitted_key(history: &History, session: &ReadOracle, read: &Pending
         .chain(read.lww_frontier.iter().map(|(_, known)| known));
     let required =
         known.find(|known| !may_be_gone(known.op) && session.must_see(read.key, read.r, known));
-    match required.filter(|_| !exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)) {
+    match required
+        .filter(|_| !exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ))
+    {
         Some(known) => {
             let key = read.key;
             let started = read.started;

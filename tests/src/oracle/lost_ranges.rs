@@ -19,7 +19,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
 use quorate_wire::{LostRange, MaintenanceRequest};
 
-use super::{Violation, CheckResult, convergence::RECOVERY_MAX, bulk_loads, fencing_tokens};
+use super::{CheckResult, Violation, bulk_loads, convergence::RECOVERY_MAX, fencing_tokens};
 use crate::world::World;
 
 const GUARANTEE: &str = "gaps (P1, P8)";
@@ -156,7 +156,9 @@ impl World {
             let values = self.values_on(other, &key);
             copies.extend(values.into_iter().map(|dot| (other, dot)));
         }
-        self.corruptions[node].lost_records.push(LostRecord { key, copies });
+        self.corruptions[node]
+            .lost_records
+            .push(LostRecord { key, copies });
     }
 
     /// Checks the lost records whose gaps a node's latest commit has closed.

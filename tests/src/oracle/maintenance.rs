@@ -1,6 +1,6 @@
 //! P8: the scrub finds damage that nobody reads, and `verify` finds nothing else wrong.
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "maintenance (P8)";
 

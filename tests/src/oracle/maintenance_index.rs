@@ -43,9 +43,12 @@ impl World {
                 let mut tasks = expiry
                     .into_iter()
                     .chain(garbage)
-                    .map(|(kind, second)| DueWork { kind, unix_second: second });
-                let missing =
-                    tasks.find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
+                    .map(|(kind, second)| DueWork {
+                        kind,
+                        unix_second: second,
+                    });
+                let missing = tasks
+                    .find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
                 (!self.exempts_entry(GUARANTEE, node, |corrupt| *corrupt == key))
                     .then_some((missing, key))
             })

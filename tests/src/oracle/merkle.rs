@@ -4,7 +4,7 @@
 //! compared only when a node is idle, because a tree follows its store with a delay. The stored tree
 //! has no delay: it must match after every crash.
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 use crate::{oracle::resource_limits::QueueGauge, process::Process};
 
 pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
@@ -24,7 +24,9 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         for pair in node.view().pair_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
-            let theirs = peer.map(|peer| peer.view().pair_reports()).unwrap_or_default();
+            let theirs = peer
+                .map(|peer| peer.view().pair_reports())
+                .unwrap_or_default();
             let theirs = theirs
                 .iter()
                 .find(|their| their.peer == process.id && their.placement == pair.placement);

@@ -12,7 +12,7 @@ use std::{
 use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{
-        TrafficClass, Message, ReplicaState, RpcId, WriteAck,
+        Message, ReplicaState, RpcId, TrafficClass, WriteAck,
         anti_entropy::TreeMessage,
         fetch::FetchReply,
         gc::{GcMessage, GcReadiness},
@@ -29,13 +29,13 @@ use quorate_wire::Response;
 use crate::{
     clients::{
         history::{OpIndex, OpStatus, index_of},
-        write_batches,
         workload::{Attempt, Call},
+        write_batches,
     },
     options::DirFaults,
     oracle::{
-        CheckResult, stale_records, exempt_if, handoff, observe::process::Observer, departed_nodes, rebuilds,
-        replica_acks, paxos_votes::VoteOracle,
+        CheckResult, departed_nodes, exempt_if, handoff, observe::process::Observer,
+        paxos_votes::VoteOracle, rebuilds, replica_acks, stale_records,
     },
     world::{World, rng::nanos},
 };
@@ -274,12 +274,15 @@ impl World {
                 body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. },
                 ..
             } => self.check_registered(node, machine.view().config(), "spreads records"),
-            Message::Replicate { .. } => self.check_resent_record(node, machine.view().config(), message),
-            Message::Relay(relay) if relay.coordinator == self.processes[node].id => self.check_resent_record(
-                node,
-                machine.view().config(),
-                &relay.clone().into_replicate(),
-            ),
+            Message::Replicate { .. } => {
+                self.check_resent_record(node, machine.view().config(), message)
+            }
+            Message::Relay(relay) if relay.coordinator == self.processes[node].id => self
+                .check_resent_record(
+                    node,
+                    machine.view().config(),
+                    &relay.clone().into_replicate(),
+                ),
             Message::Fetched {
                 reply:
                     FetchReply {
@@ -341,15 +344,22 @@ impl World {
             received.acks_allowed -= 1;
         }
         let name = &self.processes[node].name;
-        if received.newest_epoch < config.epoch && config.fences_older_epochs(Token::new(received.token)) {
-            return Err(replica_acks::acked_across_ring_change(name, received.newest_epoch, config.epoch, self.now));
-        }
-        let is_clone = self.options.dir_faults.cloned_directory && self.tampered_dirs.contains(&node);
-        let reason = "a copied directory may not know of the loss";
-        match received
-            .min_gc_epoch
-            .filter(|_| received.acks_allowed == 0 && !exempt_if(is_clone, stale_records::GUARANTEE, reason))
+        if received.newest_epoch < config.epoch
+            && config.fences_older_epochs(Token::new(received.token))
         {
+            return Err(replica_acks::acked_across_ring_change(
+                name,
+                received.newest_epoch,
+                config.epoch,
+                self.now,
+            ));
+        }
+        let is_clone =
+            self.options.dir_faults.cloned_directory && self.tampered_dirs.contains(&node);
+        let reason = "a copied directory may not know of the loss";
+        match received.min_gc_epoch.filter(|_| {
+            received.acks_allowed == 0 && !exempt_if(is_clone, stale_records::GUARANTEE, reason)
+        }) {
             Some(least) => Err(stale_records::merged_stale_record(name, least, self.now)),
             None => Ok(()),
         }
@@ -357,31 +367,55 @@ impl World {
 
     /// Checks that a process may acknowledge writes: another node has answered its start-up
     /// announcement, and no quarantine of its data directory is in progress.
-    fn check_registered(&mut self, node: usize, config: &ClusterConfig, action: &str) -> CheckResult {
+    fn check_registered(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        action: &str,
+    ) -> CheckResult {
         let me = self.processes[node].id;
         let state = self.message_oracle.process(node);
         // After this time, a node may serve although nobody has answered its start-up announcement.
         let client_timeout = nanos(self.options.limits.registration_wait) / 10 * 9;
         let is_new = self.now < state.began + client_timeout;
-        let is_unregistered = is_new && !state.is_registered && config.members_of_both_rings().iter().any(|other| *other != me);
+        let is_unregistered = is_new
+            && !state.is_registered
+            && config
+                .members_of_both_rings()
+                .iter()
+                .any(|other| *other != me);
         if is_unregistered {
             let name = &self.processes[node].name;
-            return Err(replica_acks::acked_before_registration(name, action, self.now));
+            return Err(replica_acks::acked_before_registration(
+                name, action, self.now,
+            ));
         }
         self.check_quarantine_done(node, config, action)
     }
 
-    fn check_quarantine_done(&mut self, node: usize, config: &ClusterConfig, action: &str) -> CheckResult {
+    fn check_quarantine_done(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        action: &str,
+    ) -> CheckResult {
         if self.message_oracle.process(node).quarantining && config.voters.len() != 1 {
             let name = &self.processes[node].name;
-            return Err(stale_records::served_during_quarantine(name, action, self.now));
+            return Err(stale_records::served_during_quarantine(
+                name, action, self.now,
+            ));
         }
         Ok(())
     }
 
     /// Checks a replication request that a node sends again. It may carry a newer GC epoch only if the node
     /// has read the record from its disk again.
-    fn check_resent_record(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> CheckResult {
+    fn check_resent_record(
+        &mut self,
+        node: usize,
+        config: &ClusterConfig,
+        message: &Message,
+    ) -> CheckResult {
         let Message::Replicate {
             id,
             key,
@@ -401,7 +435,10 @@ impl World {
         if *gc_epoch <= first {
             return Ok(());
         }
-        self.message_oracle.process(node).sent_gc_epochs.insert(*id, *gc_epoch);
+        self.message_oracle
+            .process(node)
+            .sent_gc_epochs
+            .insert(*id, *gc_epoch);
         let number = self
             .layout
             .record_keys
@@ -437,7 +474,9 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(stale_records::resent_stale_record(name, number, first, *gc_epoch, self.now))
+        Err(stale_records::resent_stale_record(
+            name, number, first, *gc_epoch, self.now,
+        ))
     }
 
     fn check_progress_report(
@@ -557,13 +596,15 @@ impl World {
         index: OpIndex,
         named: &[String],
     ) -> CheckResult {
-        let no_loss = self.options.dir_faults == DirFaults::NONE || self.options.dir_faults.lying_disk;
+        let no_loss =
+            self.options.dir_faults == DirFaults::NONE || self.options.dir_faults.lying_disk;
         if no_loss || !self.message_oracle.is_sole_coordinator(node, index) {
             return Ok(());
         }
         for name in named {
             let holder = self.layout.names.iter().position(|known| known == name);
-            let may_be_wiped = |holder: &usize| *holder == node || self.is_directory_lost(config, *holder);
+            let may_be_wiped =
+                |holder: &usize| *holder == node || self.is_directory_lost(config, *holder);
             let holder = holder.filter(may_be_wiped);
             let Some(holder) = holder.filter(|holder| !self.holds_write(*holder, index)) else {
                 continue;
@@ -586,13 +627,22 @@ impl World {
                 let reason =
                     "a replica has lost its directory, and the coordinator cannot know yet";
                 if missing == 0
-                    || exempt_if(missing <= lost_unnoticed.count(), replica_acks::GUARANTEE, reason)
+                    || exempt_if(
+                        missing <= lost_unnoticed.count(),
+                        replica_acks::GUARANTEE,
+                        reason,
+                    )
                 {
                     continue;
                 }
             }
             let coordinator = &self.processes[node].name;
-            return Err(replica_acks::counted_lost_copy(coordinator, key, name, self.now));
+            return Err(replica_acks::counted_lost_copy(
+                coordinator,
+                key,
+                name,
+                self.now,
+            ));
         }
         Ok(())
     }
@@ -624,7 +674,8 @@ impl World {
     pub(crate) fn check_rebuilds(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
         for node in 0..self.processes.len() {
             let id = self.processes[node].id;
-            if before.is_suspended(id) && !config.is_suspended(id) && config.directory(id).is_some() {
+            if before.is_suspended(id) && !config.is_suspended(id) && config.directory(id).is_some()
+            {
                 let result = self.check_rebuilt_node(node, before);
                 self.record_check(result);
             }
@@ -656,7 +707,11 @@ impl World {
             let index = OpIndex(number);
             // Skip writes whose quorum counted hints: they may reach the other replicas only after the
             // rebuilt node has copied their data.
-            if !early || op.acked_with_hints || !owned_by.contains(&op.key) || self.holds_write(node, index) {
+            if !early
+                || op.acked_with_hints
+                || !owned_by.contains(&op.key)
+                || self.holds_write(node, index)
+            {
                 continue;
             }
             owned_by.remove(&op.key);
@@ -671,7 +726,9 @@ impl World {
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
-                return Err(rebuilds::rebuilt_node_lacks_write(name, op.key, index, other, self.now));
+                return Err(rebuilds::rebuilt_node_lacks_write(
+                    name, op.key, index, other, self.now,
+                ));
             }
         }
         Ok(())
@@ -722,7 +779,11 @@ mod tests {
         cluster
             .world
             .check_sent_message(owner, &machine, holder, &Message::RangePage { id, page });
-        cluster.world.violation.as_ref().map(|violation| violation.guarantee)
+        cluster
+            .world
+            .violation
+            .as_ref()
+            .map(|violation| violation.guarantee)
     }
 
     #[test]
@@ -734,7 +795,8 @@ mod tests {
             cluster.wait_until_settled();
         });
         assert_eq!(after_leaving, Some(replica_acks::GUARANTEE));
-        let unregistered = confirm_digest_after(|cluster, owner| cluster.world.record_process_start(owner));
+        let unregistered =
+            confirm_digest_after(|cluster, owner| cluster.world.record_process_start(owner));
         assert_eq!(unregistered, Some(replica_acks::GUARANTEE));
     }
 }

@@ -7,7 +7,7 @@ use quorate_core::model::versions::{ContextKey, VersionVector};
 use quorate_ring::NodeId;
 use quorate_wire::GetReply;
 
-use super::{Violation, CheckResult, read_consistency::PendingRead};
+use super::{CheckResult, Violation, read_consistency::PendingRead};
 use crate::{
     clients::history::index_of,
     process::{CLUSTER_ID, CONTEXT_SECRET},

@@ -7,15 +7,15 @@ pub mod deltas;
 pub mod digests;
 mod gc;
 pub mod hints;
-mod transfers;
 pub(crate) mod process;
 mod time;
+mod transfers;
 
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::event::{Event as NodeEvent, CoveragePoint},
+    effect::event::{CoveragePoint, Event as NodeEvent},
     model::versions::{ContextKey, Dot, OpId, SEEN_OPS_MAX},
     storage::{
         Table,
@@ -30,14 +30,14 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     clients::{
-        history::{OpIndex, OpStatus, IdReuse, ReadContext, index_of},
+        history::{IdReuse, OpIndex, OpStatus, ReadContext, index_of},
         strong::StrongOpId,
         workload::{Attempt, Call, versions},
     },
     oracle::{
-        Violation, CheckResult, SiblingList, availability, resource_limits, causality, conditional_writes, contexts,
-        durability, exempt_if, idempotence, directory_fencing, merkle, definite_failures, phantom_values, chunks,
-        read_consistency::PendingRead, sizes,
+        CheckResult, SiblingList, Violation, availability, causality, chunks, conditional_writes,
+        contexts, definite_failures, directory_fencing, durability, exempt_if, idempotence, merkle,
+        phantom_values, read_consistency::PendingRead, resource_limits, sizes,
     },
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World},
@@ -87,7 +87,8 @@ impl World {
                 false
             }
             NodeEvent::Covered(mark) => {
-                self.counters.compactions += u64::from(*mark == CoveragePoint::CounterCompactionAgreed);
+                self.counters.compactions +=
+                    u64::from(*mark == CoveragePoint::CounterCompactionAgreed);
                 self.queries.leaf_walks += u64::from(*mark == CoveragePoint::WideLeafCompared);
                 if *mark == CoveragePoint::TransferCursorStored {
                     self.interrupt_transfer(node);
@@ -101,7 +102,8 @@ impl World {
                 timestamp,
                 ..
             } => {
-                if let (Some(timestamp), Some(index)) = (timestamp, self.history.find_by_id(op.id)) {
+                if let (Some(timestamp), Some(index)) = (timestamp, self.history.find_by_id(op.id))
+                {
                     self.record_check(self.check_timestamp_order(node, index, *timestamp));
                     self.check_timestamp(index, *timestamp);
                 }
@@ -119,7 +121,9 @@ impl World {
                 self.reported_corrupt.insert((node, key.key.clone()));
                 false
             }
-            NodeEvent::EqualDotsDiffer { .. } => self.fail_on_event("causality (P2, W1, W4)", event),
+            NodeEvent::EqualDotsDiffer { .. } => {
+                self.fail_on_event("causality (P2, W1, W4)", event)
+            }
             // The simulated network never corrupts messages, so a damaged message means that its sender
             // passed on bad data.
             NodeEvent::CorruptMessage { .. } => self.fail_on_event("no phantom (P8)", event),
@@ -222,7 +226,11 @@ impl World {
 
     /// Reports an event that must never happen.
     fn fail_on_event(&mut self, guarantee: &'static str, event: &NodeEvent) -> bool {
-        self.record_check(Err(Violation::new(guarantee, self.now, format!("{event:?}"))));
+        self.record_check(Err(Violation::new(
+            guarantee,
+            self.now,
+            format!("{event:?}"),
+        )));
         false
     }
 
@@ -330,9 +338,16 @@ impl World {
                 idempotence::check_rejection(&self.history, *index, error.code, self.now)?;
                 let history = &mut self.history;
                 let session = &self.read_oracle;
-                conditional_writes::check_rejection(history, session, *index, error.code, self.now)?;
+                conditional_writes::check_rejection(
+                    history, session, *index, error.code, self.now,
+                )?;
                 if error.code != ErrorCode::UnknownOutcome {
-                    definite_failures::check_rejection(&mut self.history, *index, error.code, self.now)?;
+                    definite_failures::check_rejection(
+                        &mut self.history,
+                        *index,
+                        error.code,
+                        self.now,
+                    )?;
                 }
                 Ok(None)
             }
@@ -437,7 +452,8 @@ impl World {
         let with_value = matches!(response, Response::Got(_));
         let mut ops = Vec::with_capacity(versions.len());
         for version in versions {
-            let index = phantom_values::identify_write(&self.history, key, version, with_value, at)?;
+            let index =
+                phantom_values::identify_write(&self.history, key, version, with_value, at)?;
             phantom_values::check_has_dot(&self.history, index, at)?;
             ops.push(index);
         }
@@ -481,7 +497,8 @@ impl World {
                 }
                 let history = &mut self.history;
                 let at = self.now;
-                self.read_oracle.record_visible(history, index, W_BUCKET, at);
+                self.read_oracle
+                    .record_visible(history, index, W_BUCKET, at);
             }
         }
         Ok(())
@@ -557,8 +574,9 @@ impl World {
                 all.partition(|node| self.is_on_disk(*node, index, &mut last));
             holders = own.len();
             // A node that received the copy may have lost it since.
-            let (kept, not): (Vec<usize>, Vec<usize>) =
-                not.into_iter().partition(|node| self.is_in_hint(*node, index));
+            let (kept, not): (Vec<usize>, Vec<usize>) = not
+                .into_iter()
+                .partition(|node| self.is_in_hint(*node, index));
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
             let exempted = not
                 .iter()
@@ -595,7 +613,8 @@ impl World {
         durability::check_ack(&self.history, &ack)?;
         self.read_oracle
             .record_visible(&mut self.history, index, w, self.now);
-        self.read_oracle.record_replacement(&mut self.history, index, w, self.now);
+        self.read_oracle
+            .record_replacement(&mut self.history, index, w, self.now);
         Ok(())
     }
 
@@ -632,7 +651,9 @@ impl World {
                 self.causality.forget(node, number);
             }
         }
-        let result = self.causality.check_vector_grows(node, key, vector, self.now);
+        let result = self
+            .causality
+            .check_vector_grows(node, key, vector, self.now);
         self.record_check(result);
         covered
     }
@@ -707,7 +728,8 @@ impl World {
     pub(crate) fn record_connection_refused(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
-            let result = definite_failures::check_rejection(&mut self.history, index, code, self.now);
+            let result =
+                definite_failures::check_rejection(&mut self.history, index, code, self.now);
             self.record_check(result);
         }
     }
@@ -730,12 +752,20 @@ impl World {
         }
         let mut results = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {
-            results.push(resource_limits::check_gauges(&process.name, &process.gauges(), self.now));
+            results.push(resource_limits::check_gauges(
+                &process.name,
+                &process.gauges(),
+                self.now,
+            ));
             if let Some(node) = &process.machine
                 && !node.view().hedging().is_within_budget()
             {
                 let hedging = node.view().hedging();
-                results.push(Err(resource_limits::excess_hedging(&process.name, &hedging, self.now)));
+                results.push(Err(resource_limits::excess_hedging(
+                    &process.name,
+                    &hedging,
+                    self.now,
+                )));
             }
             let overdue = process
                 .open_requests
@@ -744,7 +774,9 @@ impl World {
             if let Some((request, waiting)) = overdue {
                 let name = &process.name;
                 let due = waiting.deadline;
-                results.push(Err(resource_limits::missed_deadline(name, *request, due, self.now)));
+                results.push(Err(resource_limits::missed_deadline(
+                    name, *request, due, self.now,
+                )));
             }
         }
         for result in results {

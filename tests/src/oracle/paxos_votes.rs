@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::message::paxos::{Ballot, Vote};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "votes (P1, W8)";
 
@@ -48,7 +48,8 @@ impl VoteOracle {
             Vote::Accepted => Some(ballot),
         };
         let violation = |problem: &str| {
-            let detail = format!("{name} votes in {ballot:?} for epoch {epoch} {problem}: {acceptor:?}");
+            let detail =
+                format!("{name} votes in {ballot:?} for epoch {epoch} {problem}: {acceptor:?}");
             Err(Violation::new(GUARANTEE, at, detail))
         };
         if ballot < acceptor.promised {

@@ -5,8 +5,8 @@
 
 use quorate_wire::{Version, WriteReply};
 
-use super::{Violation, CheckResult};
-use crate::clients::history::{History, OpIndex, IdReuse};
+use super::{CheckResult, Violation};
+use crate::clients::history::{History, IdReuse, OpIndex};
 
 const GUARANTEE: &str = "no phantom (P8)";
 

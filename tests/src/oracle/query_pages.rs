@@ -11,9 +11,9 @@ use quorate_core::message::{
     anti_entropy::{BatchLimits, TreeMessage},
     range::RangeKind,
 };
-use quorate_wire::{QueryItem, GetReply, Name, QueryReply, QueryRequest, QueryRange, QuerySource};
+use quorate_wire::{GetReply, Name, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
 
-use super::{Violation, CheckResult, listing, read_consistency::PendingRead};
+use super::{CheckResult, Violation, listing, read_consistency::PendingRead};
 use crate::world::World;
 
 const GUARANTEE: &str = "pages (P1, P3)";
@@ -116,7 +116,12 @@ impl World {
                     self.check_item(read, item)?;
                 }
                 None => {
-                    listing::check_omitted_key(&self.history, &self.read_oracle, &self.capped_to_ring(read), now)?;
+                    listing::check_omitted_key(
+                        &self.history,
+                        &self.read_oracle,
+                        &self.capped_to_ring(read),
+                        now,
+                    )?;
                 }
             }
         }
@@ -201,7 +206,10 @@ impl World {
             } else {
                 BatchLimits::CROSS_SITE
             };
-            (entries.len(), limits.chunk_records * portions.subranges_listed)
+            (
+                entries.len(),
+                limits.chunk_records * portions.subranges_listed,
+            )
         } else {
             return;
         };

@@ -23,7 +23,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
 use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
 
-use super::{Violation, CheckResult, exempt_if};
+use super::{CheckResult, Violation, exempt_if};
 use crate::{
     clients::workload::{Attempt, Call},
     process::Input,
@@ -461,7 +461,8 @@ impl World {
         } = *written;
         // If PW is as large as the total, W may be smaller.
         let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
-        let needs_timestamp = quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;
+        let needs_timestamp =
+            quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;
         if !quorum.has_condition && !needs_timestamp {
             return Ok(());
         }

@@ -8,9 +8,12 @@
 //! For every key, the oracle keeps its *front*: the established writes that no acknowledged write
 //! is known to have replaced. Each read carries a copy of the front from the moment when it starts.
 
-use quorate_core::model::versions::{SEEN_OPS_MAX, HlcTimestamp};
+use quorate_core::model::versions::{HlcTimestamp, SEEN_OPS_MAX};
 
-use super::{Violation, CheckResult, SiblingList, exempt_if, idempotence::OP_ID_FORGOTTEN, last_write_wins::LwwOracle};
+use super::{
+    CheckResult, SiblingList, Violation, exempt_if, idempotence::OP_ID_FORGOTTEN,
+    last_write_wins::LwwOracle,
+};
 use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "session (P3, P4)";
@@ -223,7 +226,12 @@ impl ReadOracle {
 
     /// Records that a delete was garbage-collected, so the writes that its author had seen are replaced
     /// for good.
-    pub fn record_purge(&mut self, history: &mut History, index: OpIndex, timestamp: Option<HlcTimestamp>) {
+    pub fn record_purge(
+        &mut self,
+        history: &mut History,
+        index: OpIndex,
+        timestamp: Option<HlcTimestamp>,
+    ) {
         let key = history.op(index).key;
         history.ops[index.index()].superseded = true;
         let frontier = &mut self.frontiers[index_of(key)];
@@ -252,7 +260,8 @@ impl ReadOracle {
             return LwwOracle::check_read(history, self, read, listing, shown);
         }
         let reaches = |known: &VisibleWrite| {
-            self.must_see(read.key, read.r, known) && !exempt_if(self.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
+            self.must_see(read.key, read.r, known)
+                && !exempt_if(self.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
         };
         let violation = |detail: String| Err(Violation::new(GUARANTEE, listing.at, detail));
         for &index in &listing.ops {

@@ -13,7 +13,13 @@ pub(crate) const GUARANTEE: &str = "rebuilt (P3)";
 
 /// Reports a rebuilt data directory that counts in quorums again, but lacks a write.
 #[must_use]
-pub fn rebuilt_node_lacks_write(node: &str, key: u32, op: OpIndex, other: &str, at: u64) -> Violation {
+pub fn rebuilt_node_lacks_write(
+    node: &str,
+    key: u32,
+    op: OpIndex,
+    other: &str,
+    at: u64,
+) -> Violation {
     let detail =
         format!("{node} is named as rebuilt and lacks {op:?} of key {key}; {other} has it");
     Violation::new(GUARANTEE, at, detail)

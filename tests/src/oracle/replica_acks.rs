@@ -15,7 +15,12 @@ pub(crate) const GUARANTEE: &str = "receipts (P1, W8, W9)";
 /// Reports that a replica acknowledges a write that arrived under an older ring, although the key has
 /// moved since.
 #[must_use]
-pub fn acked_across_ring_change(node: &str, known: RingEpoch, now: RingEpoch, at: u64) -> Violation {
+pub fn acked_across_ring_change(
+    node: &str,
+    known: RingEpoch,
+    now: RingEpoch,
+    at: u64,
+) -> Violation {
     let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
     Violation::new(GUARANTEE, at, detail)
 }

@@ -5,7 +5,7 @@
 
 use quorate_core::cluster::hedging::HedgeBudget;
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "bounds (P7, W16)";
 
@@ -62,7 +62,11 @@ pub fn check_gauges(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
 /// allows.
 #[must_use]
 pub fn excess_hedging(node: &str, hedging: &HedgeBudget, at: u64) -> Violation {
-    Violation::new(GUARANTEE, at, format!("{node} hedges too much: {hedging:?}"))
+    Violation::new(
+        GUARANTEE,
+        at,
+        format!("{node} hedges too much: {hedging:?}"),
+    )
 }
 
 /// Checks that all tables of an idle node are empty.

@@ -2,9 +2,9 @@
 //! clocks of other clients show. Only a write's own date can make a node refuse it.
 
 use quorate_core::{effect::event::Event, node::Node};
-use quorate_wire::{OpIdParts, Limit, Request, Response};
+use quorate_wire::{Limit, OpIdParts, Request, Response};
 
-use super::{Violation, CheckResult, exempt_if, bulk_loads};
+use super::{CheckResult, Violation, bulk_loads, exempt_if};
 use crate::world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET, rng::nanos};
 
 const GUARANTEE: &str = "definite retry (P6)";
@@ -75,15 +75,24 @@ impl World {
             // A fold forgets too. Only simulated clusters fold within seconds.
             let compacts_after = nanos(self.options.limits.tombstone_age);
             let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
-                || write.bucket.starts_with(bulk_loads::BUCKET) && self.bulk_loads.oracle.has_counters();
+                || write.bucket.starts_with(bulk_loads::BUCKET)
+                    && self.bulk_loads.oracle.has_counters();
             let is_compacted = is_counter && compacts_after < RETRY_WINDOW;
-            let window = if is_compacted { compacts_after } else { RETRY_WINDOW };
+            let window = if is_compacted {
+                compacts_after
+            } else {
+                RETRY_WINDOW
+            };
             // A node that does not know the time yet dates a write by its own clock, and an increment by
             // the caller's. And a counter's shard without increments is folded at once.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
-            exempt_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
+            exempt_if(
+                is_old,
+                GUARANTEE,
+                "an id has no date of the last 30 seconds",
+            ) || lacks_time()
         } else {
             true
         };

@@ -9,7 +9,7 @@ use std::{
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement};
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "single ring history (W8)";
 
@@ -106,7 +106,9 @@ impl RingHistory {
     /// lost one.
     #[must_use]
     pub fn current_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
-        self.directory_losses.get(&node).filter(|lost| lost.is_current)
+        self.directory_losses
+            .get(&node)
+            .filter(|lost| lost.is_current)
     }
 
     /// Returns the latest loss of a member's data directory, even if a new directory has replaced the
@@ -122,7 +124,11 @@ impl RingHistory {
     ///
     /// If there is another configuration for the epoch, or a partition has the wrong number of
     /// owners.
-    pub fn record_config(&mut self, config: &Arc<ClusterConfig>, at: u64) -> Result<bool, Violation> {
+    pub fn record_config(
+        &mut self,
+        config: &Arc<ClusterConfig>,
+        at: u64,
+    ) -> Result<bool, Violation> {
         let epoch = config.epoch.get();
         let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
@@ -168,7 +174,10 @@ impl RingHistory {
 /// Returns the number of ring members. During a ring change, this is the smaller count of the old and the new
 /// ring.
 fn min_size(config: &ClusterConfig) -> usize {
-    let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
+    let old = config
+        .old_ring
+        .iter()
+        .filter(|_| config.phase != Phase::Stable);
     let sizes = old.map(|ring| ring.members().len());
     sizes.fold(config.ring.members().len(), usize::min)
 }

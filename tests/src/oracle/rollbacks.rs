@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::cluster::buckets::Bucket;
 use quorate_wire::{
     BucketChange, BucketRequest, ErrorCode, Request, Response,
-    bulk_load::{KeptContents, BulkLoadChange},
+    bulk_load::{BulkLoadChange, KeptContents},
 };
 
-use super::{Violation, CheckResult, bulk_loads::served_generation};
+use super::{CheckResult, Violation, bulk_loads::served_generation};
 
 const GUARANTEE: &str = "rollback";
 
@@ -57,8 +57,15 @@ impl BucketState {
     }
 
     /// Completes this state from the one `before` it, or says why it cannot follow that one.
-    fn check_transition(&mut self, before: &Self, freed: &BTreeSet<String>) -> Result<(), &'static str> {
-        let (old, new) = (served_generation(&before.bucket), served_generation(&self.bucket));
+    fn check_transition(
+        &mut self,
+        before: &Self,
+        freed: &BTreeSet<String>,
+    ) -> Result<(), &'static str> {
+        let (old, new) = (
+            served_generation(&before.bucket),
+            served_generation(&self.bucket),
+        );
         let swapped = before
             .bucket
             .info
@@ -203,9 +210,9 @@ impl RollbackOracle {
             {
                 since(known).any(|state| state.target(to.as_ref()).is_none())
             }
-            (BulkLoadChange::Swap(ticket), Response::Bucket(_)) => {
-                since(known).any(|state| self.bulk_loads.get(ticket) == Some(&served_generation(&state.bucket)))
-            }
+            (BulkLoadChange::Swap(ticket), Response::Bucket(_)) => since(known).any(|state| {
+                self.bulk_loads.get(ticket) == Some(&served_generation(&state.bucket))
+            }),
             _ => true,
         };
         let detail = || format!("{change:?}, sent to a node in epoch {known}, got {response:?}");

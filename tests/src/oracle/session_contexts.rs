@@ -8,7 +8,7 @@
 
 use quorate_core::model::versions::{Actor, VersionVector};
 
-use super::{Violation, CheckResult, exempt_if};
+use super::{CheckResult, Violation, exempt_if};
 
 const GUARANTEE: &str = "sessions (P3)";
 
@@ -40,7 +40,9 @@ pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
             let later = |actor: Actor| all && actor.epoch < shown.newest_entry_of(actor.uuid).0;
             seen.all(|(actor, n)| n <= shown.get(actor) || later(actor))
         }
-        None => response.seen.is_empty() || response.replicas + response.fallbacks <= response.responded,
+        None => {
+            response.seen.is_empty() || response.replicas + response.fallbacks <= response.responded
+        }
     };
     let known = [response.returned, response.purged];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_wire::Version;
 
-use super::{Violation, CheckResult, exempt_if};
+use super::{CheckResult, Violation, exempt_if};
 
 pub(crate) const GUARANTEE: &str = "sets (P1, P2, P4)";
 
@@ -89,31 +89,34 @@ impl MemberHistory {
     /// Checks the values that a read has shown.
     pub fn check(&self, read: MemberResponse<'_>) -> CheckResult {
         let count = |effect| {
-            read
-                .versions
+            read.versions
                 .iter()
                 .filter(|version| WriteEffect::of(version) == effect)
                 .count()
         };
         for write in &self.writes {
-            let is_required = self.removed_until < write.began && read.reflects(write.visible_since);
-            if is_required && !matches!(write.effect, WriteEffect::Expiry(_)) && count(write.effect) == 0 {
+            let is_required =
+                self.removed_until < write.began && read.reflects(write.visible_since);
+            if is_required
+                && !matches!(write.effect, WriteEffect::Expiry(_))
+                && count(write.effect) == 0
+            {
                 return read.violation(&format!("{write:?} is missing"));
             }
         }
         if count(WriteEffect::Member) > 1 {
             return read.violation("the member is shown twice");
         }
-        read
-            .versions
+        read.versions
             .iter()
             .try_for_each(|version| self.check_value(version, read))
     }
 
     /// Checks that a value is not removed, and has the expiry of its latest renewal.
     fn check_value(&self, version: &Version, read: MemberResponse<'_>) -> CheckResult {
-        let wrote =
-            |write: &&MemberWrite| write.op_id == version.op_id && write.effect == WriteEffect::of(version);
+        let wrote = |write: &&MemberWrite| {
+            write.op_id == version.op_id && write.effect == WriteEffect::of(version)
+        };
         let Some(write) = self.writes.iter().find(wrote) else {
             return read.violation("no add or put has written a value");
         };

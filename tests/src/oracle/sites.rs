@@ -29,7 +29,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
-use super::{Violation, CheckResult, exempt_if};
+use super::{CheckResult, Violation, exempt_if};
 use crate::{
     clients::{
         history::{OpIndex, index_of},
@@ -66,7 +66,9 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint(key).map(|(_, key)| key.bucket),
         Table::Index => index::record_of(key).map(|key| key.bucket),
-        Table::DueWork => quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket),
+        Table::DueWork => {
+            quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket)
+        }
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Pieces are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Chunks => None,
@@ -143,17 +145,18 @@ impl World {
     pub(crate) fn serves_queries(&self, node: usize) -> bool {
         let sites = &self.options.sites;
         let ring = &self.rings.newest().ring;
-        let serving = sites
-            .client_sites
-            .first()
-            .and_then(|site| ring.serving_owners(Partition(0), self.layout.placement, SITES[*site]));
+        let serving = sites.client_sites.first().and_then(|site| {
+            ring.serving_owners(Partition(0), self.layout.placement, SITES[*site])
+        });
         serving.is_none_or(|owners| owners.site == SITES[sites.site(node)])
     }
 
     /// Returns the owners of a key in the site of `node`.
     pub(crate) fn local_owners(&self, node: usize, key: u32) -> Vec<usize> {
         let owners = self.layout.owners[index_of(key)].iter().copied();
-        owners.filter(|owner| self.is_same_site(node, *owner)).collect()
+        owners
+            .filter(|owner| self.is_same_site(node, *owner))
+            .collect()
     }
 
     /// Returns the sites for which the answer of `node` speaks, as bits.
@@ -247,7 +250,10 @@ impl World {
         );
         let is_required =
             |owners: &_| self.sites_of(node, attempt) == u8::MAX || Some(*owners) == serving;
-        for owners in ring.site_owners(Partition(0), placement).filter(is_required) {
+        for owners in ring
+            .site_owners(Partition(0), placement)
+            .filter(is_required)
+        {
             let nodes = self.layout.names.iter().enumerate();
             let there = nodes.filter(|(node, name)| {
                 SITES[self.options.sites.site(*node)] == owners.site
@@ -344,8 +350,14 @@ impl World {
                 {
                     return violation(LOCAL_QUORUMS, "sends a hint out of its owner's site");
                 }
-                if !is_same_site && self.options.sites.all_sites_one_in == 0 && !self.site_oracle.placement_changed {
-                    return violation(LOCAL_QUORUMS, "sends a hint to a site for which no write waits");
+                if !is_same_site
+                    && self.options.sites.all_sites_one_in == 0
+                    && !self.site_oracle.placement_changed
+                {
+                    return violation(
+                        LOCAL_QUORUMS,
+                        "sends a hint to a site for which no write waits",
+                    );
                 }
                 vec![key]
             }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_wire::WriteReply;
 
-use super::{Violation, CheckResult, phantom_values::created_value};
+use super::{CheckResult, Violation, phantom_values::created_value};
 use crate::clients::history::Op;
 
 /// Checks that an acknowledged write has not taken its key beyond the limit of bytes.

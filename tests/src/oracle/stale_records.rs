@@ -21,7 +21,13 @@ pub fn merged_stale_record(node: &str, least: GcEpoch, at: u64) -> Violation {
 
 /// Reports that a node resent an outdated record with a newer GC epoch.
 #[must_use]
-pub fn resent_stale_record(node: &str, key: u32, before: GcEpoch, now: GcEpoch, at: u64) -> Violation {
+pub fn resent_stale_record(
+    node: &str,
+    key: u32,
+    before: GcEpoch,
+    now: GcEpoch,
+    at: u64,
+) -> Violation {
     let detail = format!(
         "{node} sent a state of key {key} under GC epoch {before:#x?} and sends it again under \
          {now:#x?}, though it holds another by now"

@@ -20,9 +20,9 @@ use quorate_core::{
 };
 use quorate_wire::{OpIdParts, Request};
 
-use super::{Violation, CheckResult, SiblingList};
+use super::{CheckResult, SiblingList, Violation};
 use crate::{
-    clients::history::{History, OpIndex, OpStatus, IdReuse, index_of},
+    clients::history::{History, IdReuse, OpIndex, OpStatus, index_of},
     process::{CLUSTER_ID, CONTEXT_SECRET, Input},
     world::World,
 };
@@ -87,9 +87,16 @@ impl TimestampOracle {
     }
 
     /// Checks the last-write-wins timestamp that a node has given to a write.
-    pub fn check_timestamp(&mut self, history: &History, write: &TimestampedWrite, at: u64) -> CheckResult {
+    pub fn check_timestamp(
+        &mut self,
+        history: &History,
+        write: &TimestampedWrite,
+        at: u64,
+    ) -> CheckResult {
         let TimestampedWrite {
-            op: index, timestamp, ..
+            op: index,
+            timestamp,
+            ..
         } = *write;
         let op = history.op(index);
         let known = &mut self.keys[index_of(op.key)];
@@ -103,7 +110,8 @@ impl TimestampOracle {
             && timestamp <= *floor
             && op.reuse == IdReuse::No
         {
-            let detail = format!("{index:?} is stamped {timestamp}, and its author had seen {floor}");
+            let detail =
+                format!("{index:?} is stamped {timestamp}, and its author had seen {floor}");
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let Some(time_ms) = write.time_ms else {
@@ -126,7 +134,8 @@ impl TimestampOracle {
             return Ok(());
         };
         let other = history.op(last);
-        let is_late = op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !write.reads_first;
+        let is_late =
+            op.started + DELAY_THRESHOLD + CLOCK_TOLERANCE < other.started && !write.reads_first;
         let winner = other.timestamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).timestamps).max();
@@ -207,7 +216,8 @@ impl World {
         let time_ms = machine.view().time_ms(process.clock.moment(self.now));
         // If the node's time is off, its correction can make a waiting write late.
         let coordinates = is_direct
-            && time_ms.is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < DELAY_THRESHOLD_MS / 10)
+            && time_ms
+                .is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < DELAY_THRESHOLD_MS / 10)
             && !process.is_disk_low
             && self.options.has_default_limits()
             && machine.view().config().epoch == self.rings.newest().epoch;
@@ -282,7 +292,9 @@ impl World {
                     .as_ref()
                     .and_then(|seen| secret.open(CLUSTER_ID, key, &seen.context).ok()?.timestamp);
                 let original = op.id.and_then(|id| date_ms(id.id)).map(HlcTimestamp::at_ms);
-                original.filter(|original| *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp))
+                original.filter(|original| {
+                    *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp)
+                })
             }
             Some(WriteArrival::First | WriteArrival::Other) | None => None,
         };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use quorate_ring::NodeId;
 use quorate_wire::Response;
 
-use super::{Violation, CheckResult};
+use super::{CheckResult, Violation};
 use crate::{
     clients::{history::index_of, workload::Call},
     process::OpenRequest,
@@ -30,8 +30,10 @@ impl World {
         };
         let op = self.history.op(*index);
         // A tenth of the wait allows for clock drift and for the time that a node reserves for its response.
-        let has_waited = op.started + WAIT_MAX.min(waiting.attempt.timeout / 4) / 10 * 9 <= self.now;
-        let is_coordinator = op.attempts == 1 && self.message_oracle.is_sole_coordinator(node, *index);
+        let has_waited =
+            op.started + WAIT_MAX.min(waiting.attempt.timeout / 4) / 10 * 9 <= self.now;
+        let is_coordinator =
+            op.attempts == 1 && self.message_oracle.is_sole_coordinator(node, *index);
         if op.w <= reply.primaries || has_waited || !is_coordinator || self.options.sites.is_on() {
             return Ok(());
         }

@@ -21,7 +21,9 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     ("swizzle", |o| o.disabled_faults.push("swizzle")),
     ("clog", |o| o.disabled_faults.push("clog")),
     ("clock", |o| o.disabled_faults.push("clock")),
-    ("isolated_start", |o| o.disabled_faults.push("isolated_start")),
+    ("isolated_start", |o| {
+        o.disabled_faults.push("isolated_start")
+    }),
     ("slow_disk", |o| o.disabled_faults.push("slow_disk")),
     ("disk_full", |o| o.disabled_faults.push("disk_full")),
     ("disk_low", |o| o.classes.disk_low = false),
@@ -120,7 +122,9 @@ impl DisabledFaults {
     pub fn parse(names: &str) -> Option<Self> {
         let mut set = Self::NONE;
         for name in names.split(',').filter(|name| !name.is_empty()) {
-            let position = FAULT_SWITCHES.iter().position(|(known, _)| *known == name)?;
+            let position = FAULT_SWITCHES
+                .iter()
+                .position(|(known, _)| *known == name)?;
             set = set.union(Self(1 << position));
         }
         Some(set)

@@ -11,14 +11,14 @@ use quorate_wire::{Request, Response, UpdateKind, WriteRequest};
 use super::SECOND;
 use crate::{
     clients::{
-        ids_and_affinity::ClientOpId,
         counters::{self, set_members::SET_KEY},
         history::{Op, index_of},
+        ids_and_affinity::ClientOpId,
         strong,
         workload::{Attempt, Call, CallOutcome},
     },
     options::STRONG_BUCKET,
-    oracle::{Violation, CheckResult, availability},
+    oracle::{CheckResult, Violation, availability},
     process::{CLUSTER_ID, CONTEXT_SECRET},
     world::{
         World,
@@ -78,7 +78,8 @@ impl World {
             repeats += 1;
             if repeats == REPEATS_MAX {
                 let name = &self.processes[node].name;
-                let detail = format!("{name} cannot write {target:?} after all faults: {outcome:?}");
+                let detail =
+                    format!("{name} cannot write {target:?} after all faults: {outcome:?}");
                 return Err(Violation::new(availability::GUARANTEE, self.now, detail));
             }
             self.run_until(self.now + repeats * SECOND / 2);
@@ -101,7 +102,8 @@ impl World {
                 self.step();
             }
             match self.outcomes.as_mut().and_then(|all| all.remove(&serial)) {
-                Some(CallOutcome::Response(response, _)) if matches!(*response, Response::Written(_)) => {}
+                Some(CallOutcome::Response(response, _))
+                    if matches!(*response, Response::Written(_)) => {}
                 outcome => failed.extend(outcome.map(|outcome| (target, outcome))),
             }
         }

@@ -12,9 +12,9 @@ use quorate_core::storage::{Table, merkle_trie::Depth};
 use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 
 use crate::{
-    clients::{history::index_of, expiring_keys},
+    clients::{expiring_keys, history::index_of},
     options::{Options, STRONG_BUCKET},
-    oracle::{CheckResult, maintenance, bulk_loads, fencing_tokens},
+    oracle::{CheckResult, bulk_loads, fencing_tokens, maintenance},
     world::{
         Event, World,
         key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET},
@@ -116,7 +116,11 @@ impl World {
                 let soon = self.now + 5 * SECOND;
                 while self.is_missed_by_scrub(node, key) {
                     if soon < self.now {
-                        return maintenance::scrub_missed_corruption(&self.processes[node].name, key, self.now);
+                        return maintenance::scrub_missed_corruption(
+                            &self.processes[node].name,
+                            key,
+                            self.now,
+                        );
                     }
                     self.run_until(self.now + SECOND / 20);
                     if self.violation.is_some() {
@@ -161,7 +165,11 @@ impl World {
             let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = owners.len() > 2 && second.chance(500_000);
-            if twice && owners.iter().all(|&owner| self.has_permanent_value(owner, key)) {
+            if twice
+                && owners
+                    .iter()
+                    .all(|&owner| self.has_permanent_value(owner, key))
+            {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
             // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
@@ -226,7 +234,8 @@ impl World {
             let waits = found.any(|found| {
                 found.defect == Defect::Suspect
                     || found.bucket.starts_with(expiring_keys::PREFIX)
-                    || found.bucket.starts_with(bulk_loads::BUCKET) && self.bulk_loads.oracle.has_counters()
+                    || found.bucket.starts_with(bulk_loads::BUCKET)
+                        && self.bulk_loads.oracle.has_counters()
                     || fencing_tokens::BUCKETS.contains(&&found.bucket[..])
                     || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET, DOCUMENT_BUCKET]
                         .contains(&&found.bucket[..])

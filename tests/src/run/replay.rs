@@ -98,7 +98,8 @@ impl RunSpec {
                 }
                 Some(("extras", value)) => {
                     let set = DirFaults::parse(value);
-                    plan.dir_faults = set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
+                    plan.dir_faults =
+                        set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
                 }
                 Some(("options", value)) => {
                     let parsed = u64::from_str_radix(value, 16);
@@ -172,7 +173,10 @@ mod tests {
     fn replay_rejects_options_mismatch_and_malformed_line() {
         let line = "quorate-sim replay 'seed=3 options=0000000000000001'";
         let error = RunSpec::from_line(line).expect_err("those are not its options");
-        assert!(matches!(error, ReplayError::OptionsMismatch { seed: 3, .. }));
+        assert!(matches!(
+            error,
+            ReplayError::OptionsMismatch { seed: 3, .. }
+        ));
         assert!(RunSpec::from_line("no line at all").is_err());
     }
 }

@@ -15,7 +15,7 @@ use quorate_core::{
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 
 use crate::{
-    oracle::{Violation, CheckResult, exempt},
+    oracle::{CheckResult, Violation, exempt},
     world::World,
 };
 

@@ -5,7 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::run::{Report, replay::RunSpec, soak::run_catching_panics, disabled_faults::DisabledFaults};
+use crate::run::{
+    Report, disabled_faults::DisabledFaults, replay::RunSpec, soak::run_catching_panics,
+};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -45,7 +47,12 @@ impl Shrinker {
             return false;
         }
         let report = run_catching_panics(plan, false);
-        let guarantee = |report: &Report| report.violation.as_ref().map(|violation| violation.guarantee);
+        let guarantee = |report: &Report| {
+            report
+                .violation
+                .as_ref()
+                .map(|violation| violation.guarantee)
+        };
         let same = guarantee(&report) == guarantee(&self.report);
         if same {
             self.plan = plan;
@@ -57,7 +64,11 @@ impl Shrinker {
     /// Shortens the phase with faults: to the time of the failure, then again and again by a half
     /// or a quarter.
     fn shorten(&mut self) {
-        let at = self.report.violation.as_ref().map_or(0, |violation| violation.at);
+        let at = self
+            .report
+            .violation
+            .as_ref()
+            .map_or(0, |violation| violation.at);
         let now = self.plan.options().duration / SECOND;
         let seconds = at / SECOND + 1;
         if seconds > 1 && seconds < now {

@@ -18,7 +18,7 @@ use std::{
 };
 
 use crate::{
-    oracle::{Violation, ExemptionCounts},
+    oracle::{ExemptionCounts, Violation},
     run::{Report, replay::RunSpec},
 };
 
@@ -125,7 +125,10 @@ impl Summary {
         self.violations.extend(other.violations);
         self.encoded_speed
             .add(other.encoded_speed.simulated, other.encoded_speed.cpu_time);
-        self.unencoded_speed.add(other.unencoded_speed.simulated, other.unencoded_speed.cpu_time);
+        self.unencoded_speed.add(
+            other.unencoded_speed.simulated,
+            other.unencoded_speed.cpu_time,
+        );
     }
 }
 

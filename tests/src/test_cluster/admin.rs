@@ -76,7 +76,9 @@ impl TestCluster {
             n: Some(n),
             ..BucketOptions::default()
         };
-        let create = BucketChange::Create(options).for_bucket(name).with_timeout(timeout_ms);
+        let create = BucketChange::Create(options)
+            .for_bucket(name)
+            .with_timeout(timeout_ms);
         let puts = (0..keys).map(|number| {
             Request::Put(WriteRequest {
                 bucket: name.to_owned(),
@@ -126,7 +128,11 @@ impl TestCluster {
     /// Waits for the answer to [`start_admin`](Self::start_admin).
     pub fn await_admin(&mut self, serial: u64) -> Option<Response> {
         self.await_result(serial);
-        let outcome = self.world.outcomes.as_ref().and_then(|all| all.get(&serial));
+        let outcome = self
+            .world
+            .outcomes
+            .as_ref()
+            .and_then(|all| all.get(&serial));
         let Some(CallOutcome::Response(response, _)) = outcome else {
             return None;
         };

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use quorate_core::message::{
-    TrafficClass, Message,
+    Message, TrafficClass,
     batch::{self, FramePacker},
 };
 
 use crate::{
-    clients::{write_batches, workload::Attempt},
+    clients::{workload::Attempt, write_batches},
     world::{Event, Payload, World, codec::MUST_ROUND_TRIP, rng::Rng, trace::approx_bytes},
 };
 
@@ -71,13 +71,20 @@ impl World {
     }
 
     /// Puts a message on the network, alone or with those that follow it.
-    pub(super) fn transmit(&mut self, from: usize, to: usize, class: TrafficClass, message: Message) {
+    pub(super) fn transmit(
+        &mut self,
+        from: usize,
+        to: usize,
+        class: TrafficClass,
+        message: Message,
+    ) {
         if class != TrafficClass::Data || self.options.workload.batch_max == 0 {
             return self.send_frame(from, to, vec![message]);
         }
         let unsent = self.batches.unsent.entry((from, to)).or_default();
         if unsent.is_empty() {
-            self.queue.push(self.now + COALESCE_DELAY, Event::FlushFrames(from, to));
+            self.queue
+                .push(self.now + COALESCE_DELAY, Event::FlushFrames(from, to));
         }
         unsent.push(message);
     }

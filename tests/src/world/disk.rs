@@ -11,13 +11,12 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Write,
+    Command, Completion, Table, Write, chunks,
     gap::Gap,
-    chunks,
     quarantine::{META_QUARANTINE_KEY, QUARANTINE_PREFIX},
 };
 use quorate_store::{
-    ScanBounds, Durability, Engine, MemoryEngine, OpenReport, Persist, CommitWorker,
+    CommitWorker, Durability, Engine, MemoryEngine, OpenReport, Persist, ScanBounds,
     memory::{DiskImage, ValueCorruption},
 };
 use rand::SeedableRng;
@@ -191,7 +190,8 @@ impl Disk {
     /// Ends a commit. Returns its completions, and when the next commit ends.
     pub fn finish_commit(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
         let group = mem::take(&mut self.commit_group);
-        self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
+        self.deleted_keys
+            .extend(group.iter().flat_map(deleted).cloned());
         self.record_hints(&group);
         let gone = self.deleted_entries(&group, Table::Objects);
         self.deleted_records.extend(gone);
@@ -205,7 +205,8 @@ impl Disk {
         self.waiting.clear();
         let reached = self.worker.poisoned().is_none() && self.rng.chance(500_000);
         if reached {
-            self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
+            self.deleted_keys
+                .extend(group.iter().flat_map(deleted).cloned());
             self.record_hints(&group);
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
             // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
@@ -387,14 +388,20 @@ impl Disk {
         if self.rng.chance(500_000) && self.corrupt_chunk(key) {
             return true;
         }
-        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate, ValueCorruption::Unreadable]);
+        let rot = *self.rng.pick(&[
+            ValueCorruption::Flip,
+            ValueCorruption::Truncate,
+            ValueCorruption::Unreadable,
+        ]);
         self.corrupt_as(key, rot)
     }
 
     /// Like [`corrupt`](Self::corrupt), but scans can still pass the object. Only a write repairs an unreadable
     /// object here, and a former owner gets none. The real engine drops the block: see `lose_block`.
     pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
-        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Truncate]);
+        let rot = *self
+            .rng
+            .pick(&[ValueCorruption::Flip, ValueCorruption::Truncate]);
         self.rng.chance(500_000) && self.corrupt_chunk(key) || self.corrupt_as(key, rot)
     }
 
@@ -413,10 +420,16 @@ impl Disk {
     /// Damages the first piece of a stored object; false if it has none.
     pub fn corrupt_chunk(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
-        let rot = *self.rng.pick(&[ValueCorruption::Flip, ValueCorruption::Remove, ValueCorruption::Unreadable]);
+        let rot = *self.rng.pick(&[
+            ValueCorruption::Flip,
+            ValueCorruption::Remove,
+            ValueCorruption::Unreadable,
+        ]);
         let engine = self.worker.engine_mut();
         let first = chunks::keys(key, &record).next();
-        first.is_some_and(|chunk| engine.corrupt_key(&mut self.engine_rng, Table::Chunks, &chunk, rot))
+        first.is_some_and(|chunk| {
+            engine.corrupt_key(&mut self.engine_rng, Table::Chunks, &chunk, rot)
+        })
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
@@ -433,7 +446,12 @@ impl Disk {
     /// Replaces one stored object by the value of another; false if it is not there.
     pub fn misdirect(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, ValueCorruption::Misdirect)
+        engine.corrupt_key(
+            &mut self.engine_rng,
+            Table::Objects,
+            key,
+            ValueCorruption::Misdirect,
+        )
     }
 
     /// Silently replaces one stored object.
@@ -450,7 +468,12 @@ impl Disk {
     /// Silently removes one stored object; false if it is not there.
     pub fn lose_record(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, ValueCorruption::Remove)
+        engine.corrupt_key(
+            &mut self.engine_rng,
+            Table::Objects,
+            key,
+            ValueCorruption::Remove,
+        )
     }
 }
 
@@ -506,7 +529,12 @@ mod tests {
             let mut disk = Disk::new(Options::from_seed(1).disk, Rng::new(1, 0));
             let engine = disk.worker.engine_mut();
             assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
-            assert!(engine.corrupt_key(&mut disk.engine_rng, table, corrupt, ValueCorruption::Unreadable));
+            assert!(engine.corrupt_key(
+                &mut disk.engine_rng,
+                table,
+                corrupt,
+                ValueCorruption::Unreadable
+            ));
             assert_eq!(disk.keys(table), keys);
             let readable = disk.readable(table);
             let others = keys.iter().filter(|key| *key != corrupt);

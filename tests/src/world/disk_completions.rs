@@ -20,10 +20,13 @@ impl World {
         let process = &mut self.processes[node];
         if !matches!(command, Command::Write { .. }) {
             let at = self.now + process.disk.half_read_latency();
-            self.queue
-                .push(at, Event::DiskRead(node, process.boot_count, Box::new(command)));
+            self.queue.push(
+                at,
+                Event::DiskRead(node, process.boot_count, Box::new(command)),
+            );
         } else if let Some(at) = process.disk.submit(self.now, command) {
-            self.queue.push(at, Event::DiskCommit(node, process.boot_count));
+            self.queue
+                .push(at, Event::DiskCommit(node, process.boot_count));
         }
     }
 
@@ -82,12 +85,20 @@ impl World {
         if completes_at <= self.now {
             self.deliver_completions(node, boot, completions);
         } else {
-            self.queue.push(completes_at, Event::DiskCompletions(node, boot, completions));
+            self.queue.push(
+                completes_at,
+                Event::DiskCompletions(node, boot, completions),
+            );
         }
     }
 
     /// Passes the results of store commands from a node's disk to the node.
-    pub(crate) fn deliver_completions(&mut self, node: usize, boot: u32, completions: Vec<Completion>) {
+    pub(crate) fn deliver_completions(
+        &mut self,
+        node: usize,
+        boot: u32,
+        completions: Vec<Completion>,
+    ) {
         if self.processes[node].boot_count != boot {
             return;
         }

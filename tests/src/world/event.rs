@@ -123,7 +123,8 @@ impl Payload {
         match self {
             Self::Plain(message) => vec![*message],
             Self::Encoded(bytes) => {
-                batch::decode_frame(&wire::parse_single_frame(&bytes).expect(MUST_ROUND_TRIP)).expect(MUST_ROUND_TRIP)
+                batch::decode_frame(&wire::parse_single_frame(&bytes).expect(MUST_ROUND_TRIP))
+                    .expect(MUST_ROUND_TRIP)
             }
         }
     }

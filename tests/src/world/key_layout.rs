@@ -13,8 +13,8 @@ use quorate_core::{
     storage::RecordKey,
 };
 use quorate_ring::{
-    BucketPlacements, Change, ClusterConfig, ClusterVersion, Member, NodeId, Partitions, Placement,
-    ChangePlan, Ring, StagedChanges, Token,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, NodeId,
+    Partitions, Placement, Ring, StagedChanges, Token,
 };
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, name};
 
@@ -300,7 +300,10 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
             .create(author, OVERLAP_BUCKET, &options, ring)
             .expect("the quorums fit the placement");
     }
-    for name in fencing_tokens::BUCKETS.into_iter().take(run.sites.home_site_counts.len()) {
+    for name in fencing_tokens::BUCKETS
+        .into_iter()
+        .take(run.sites.home_site_counts.len())
+    {
         let options = BucketOptions {
             mode: Some(Mode::Strong),
             placement: Some(name.to_owned()),
@@ -344,7 +347,9 @@ fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
         (STRONG_PLACEMENT, &sites.strong_counts),
     ];
     let overlap = overlap.iter().map(|counts| (OVERLAP_BUCKET, counts));
-    let homes = fencing_tokens::BUCKETS.into_iter().zip(&sites.home_site_counts);
+    let homes = fencing_tokens::BUCKETS
+        .into_iter()
+        .zip(&sites.home_site_counts);
     for (name, counts) in placements.into_iter().chain(overlap).chain(homes) {
         let counts = counts.parse().expect("the counts of a run are good");
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));

@@ -128,10 +128,12 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Strong { id, request, .. } => hash_parts(31, *id, &head(request)),
         Message::StrongVoted { id, vote } => hash_parts(45, *id, &head(vote)),
         Message::Members { members } => hash_parts(26, RpcId(0), members),
-        Message::Announce { announcement: who, .. } => {
-            hash_parts(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
+        Message::Announce {
+            announcement: who, ..
+        } => hash_parts(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes()),
+        Message::Announced(AnnounceResponse { nonce: mark, .. }) => {
+            hash_parts(28, RpcId(0), &mark.to_le_bytes())
         }
-        Message::Announced(AnnounceResponse { nonce: mark, .. }) => hash_parts(28, RpcId(0), &mark.to_le_bytes()),
         Message::Relay(relay) => hash_parts(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
         Message::Redis { note } => hash_parts(38, RpcId(0), note),

@@ -8,12 +8,12 @@ use bytes::{Bytes, BytesMut};
 use quorate_ring::Phase;
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, ClusterStatus, Condition, CopyState, DecodeError,
-    ErrorBody, ErrorCode, ExplainRequest, Explanation, QueryItem, FrameReader, GetReply,
-    GetRequest, Hello, HelloReply, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply,
-    MaintenanceRequest, Mode, NodeStatus, PairStatus, QueryReply, QueryRequest, QueryRange,
-    RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, KeyContexts, SessionToken,
-    QuerySource, StagedChange, UpdateKind, Version, WriteReply, WriteRequest, decode_body, frame,
-    frame::kind,
+    ErrorBody, ErrorCode, ExplainRequest, Explanation, FrameReader, GetReply, GetRequest, Hello,
+    HelloReply, KeyContexts, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply,
+    MaintenanceRequest, Mode, NodeStatus, PairStatus, QueryItem, QueryRange, QueryReply,
+    QueryRequest, QuerySource, RepairReport, ReplicaReport, Request, Response, RingReply,
+    RingRequest, SessionToken, StagedChange, UpdateKind, Version, WriteReply, WriteRequest,
+    decode_body, frame, frame::kind,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -555,7 +555,9 @@ fn values_encode_as_binary_with_minimal_overhead() {
 fn unknown_frame_kind_is_reported_in_error() {
     assert!(matches!(
         Request::decode(kind::GET_REPLY, &[0x80]),
-        Err(DecodeError::UnknownKind { kind: kind::GET_REPLY })
+        Err(DecodeError::UnknownKind {
+            kind: kind::GET_REPLY
+        })
     ));
     assert!(matches!(
         Response::decode(9999, &[0x80]),

@@ -26,7 +26,10 @@ impl LastSeen {
     }
 
     pub(crate) const fn ago(now: Instant, age: Duration) -> Self {
-        Self { recorded_at: now, age }
+        Self {
+            recorded_at: now,
+            age,
+        }
     }
 
     /// Returns how long ago the node was heard from.
@@ -152,7 +155,8 @@ impl AddressBook {
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
     pub(crate) fn forget_removed_nodes(&mut self, now: Instant, after: Duration) {
-        self.forgotten.retain(|_, forgotten| forgotten.since.elapsed(now) < after);
+        self.forgotten
+            .retain(|_, forgotten| forgotten.since.elapsed(now) < after);
     }
 
     /// Sets the name and address that this node announces for itself.

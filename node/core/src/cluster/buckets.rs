@@ -127,7 +127,11 @@ struct CatalogueEntry {
         deserialize_with = "shared"
     )]
     info: Arc<BucketInfo>,
-    #[serde(rename = "h", default, skip_serializing_if = "BulkLoadState::is_unused")]
+    #[serde(
+        rename = "h",
+        default,
+        skip_serializing_if = "BulkLoadState::is_unused"
+    )]
     bulk_state: BulkLoadState,
 }
 
@@ -340,7 +344,10 @@ impl Catalogue {
             self.by_id.extend(entry.hidden_generations());
         }
         self.placements = self.by_id.values().map(|info| info.placement()).collect();
-        self.needs_timestamps = self.by_id.values().any(|info| mode::of(info).uses_timestamps);
+        self.needs_timestamps = self
+            .by_id
+            .values()
+            .any(|info| mode::of(info).uses_timestamps);
     }
 
     /// Returns the bucket of that name, or the contents that `NAME@ID` names.
@@ -622,7 +629,9 @@ impl Catalogue {
     /// Returns the buckets that have a feed, each with how long its log is kept, in milliseconds.
     pub(crate) fn feed_retentions(&self) -> BTreeMap<BucketId, u64> {
         let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
-        feeds.filter(|(_, retention_ms)| *retention_ms > 0).collect()
+        feeds
+            .filter(|(_, retention_ms)| *retention_ms > 0)
+            .collect()
     }
 
     fn replace_bucket(&mut self, info: BucketInfo) -> BucketInfo {
@@ -728,7 +737,8 @@ impl Catalogue {
     /// If the bytes are damaged, have too many entries, or another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
         let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| BadCatalogue)?;
-        let many = encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.id_counters.len() as u64;
+        let many =
+            encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.id_counters.len() as u64;
         if encoded.format != FORMAT_VERSION || many {
             return Err(BadCatalogue);
         }
@@ -748,8 +758,8 @@ impl Catalogue {
     }
 }
 
-mod history;
 mod bulk_loads;
+mod history;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;

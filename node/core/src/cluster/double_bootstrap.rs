@@ -36,7 +36,8 @@ pub fn witness_of_earlier_cluster(
     if config.member(caller).is_none() {
         return Some(EarlierClusterWitness::Outsider);
     }
-    (config.directory(caller) == Some(NodeUuid::ANY)).then_some(EarlierClusterWitness::InitialMember)
+    (config.directory(caller) == Some(NodeUuid::ANY))
+        .then_some(EarlierClusterWitness::InitialMember)
 }
 
 /// True if `newer` cannot be a successor of `ours`, because it has never named this node's data directory.

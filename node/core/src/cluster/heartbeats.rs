@@ -28,7 +28,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Outbox},
-    message::{TrafficClass, ClientAddresses, ClientProtocol, Message, RpcId},
+    message::{ClientAddresses, ClientProtocol, Message, RpcId, TrafficClass},
 };
 
 /// Time between two heartbeats to a peer that answers, or that is out of reach.
@@ -273,7 +273,11 @@ impl Heartbeats {
             }
             peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(node, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
+            out.send(
+                node,
+                TrafficClass::Gossip,
+                Message::Heartbeat { id, addresses },
+            );
         }
         if has_lost_neighbour {
             self.on_neighbour_lost(gossip, is_large);
@@ -354,7 +358,9 @@ impl Heartbeats {
             self.schedule_all_peers();
         }
         // Gossip has called many peers down meanwhile, and each must refute that.
-        if matches!(message, Message::HeartbeatResponse { .. }) && std::mem::take(&mut self.is_isolated) {
+        if matches!(message, Message::HeartbeatResponse { .. })
+            && std::mem::take(&mut self.is_isolated)
+        {
             self.schedule_all_peers();
             self.next_round = now;
             self.next_timeout = now;
@@ -371,9 +377,9 @@ impl Heartbeats {
             | Message::Forwarded { .. } => true,
             // A restarted peer counts as within reach again. It may report that it is ready before
             // it has answered its first heartbeat.
-            Message::Announce { announcement: who, .. } => {
-                peer.boot_count.replace(who.boot) != Some(who.boot) && peer.is_unreachable()
-            }
+            Message::Announce {
+                announcement: who, ..
+            } => peer.boot_count.replace(who.boot) != Some(who.boot) && peer.is_unreachable(),
             _ => false,
         };
         if is_reachable {
@@ -385,7 +391,8 @@ impl Heartbeats {
         // A message from an unreachable peer shows that the link may work again. And in a large cluster, the
         // first heartbeat uses the links that an announcement has opened.
         let needs_extra = if peer.is_unreachable() {
-            peer.extra_sent_at.is_none_or(|at| at + RESEND_INTERVAL <= now)
+            peer.extra_sent_at
+                .is_none_or(|at| at + RESEND_INTERVAL <= now)
         } else {
             !peer.knows_our_addresses && !peer.is_due
         };
@@ -393,7 +400,11 @@ impl Heartbeats {
             peer.extra_sent_at = Some(now);
             peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(from, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
+            out.send(
+                from,
+                TrafficClass::Gossip,
+                Message::Heartbeat { id, addresses },
+            );
         }
     }
 
@@ -537,7 +548,14 @@ mod tests {
         let peers: Vec<NodeId> = (2..40).map(node).collect();
         let mut test = Harness::new();
         let process_id = (NodeUuid::ANY, 1);
-        let gossip = Gossip::new(Config::lan(), node(1), process_id, peers.clone(), 1, test.now);
+        let gossip = Gossip::new(
+            Config::lan(),
+            node(1),
+            process_id,
+            peers.clone(),
+            1,
+            test.now,
+        );
         let mut sent_counts = LiteMap::<NodeId, usize>::new();
         let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_READ * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
@@ -547,10 +565,14 @@ mod tests {
             for (to, heartbeat) in sent_messages(&mut test.out) {
                 *sent_counts.entry(to).or_default() += 1;
                 let response = response(heartbeat_id(&heartbeat));
-                test.heartbeats.on_message(&mut test.out, now, to, &response);
+                test.heartbeats
+                    .on_message(&mut test.out, now, to, &response);
             }
         }
-        assert!(peers.iter().all(|peer| sent_counts[peer] >= 2), "{sent_counts:?}");
+        assert!(
+            peers.iter().all(|peer| sent_counts[peer] >= 2),
+            "{sent_counts:?}"
+        );
     }
 
     #[test]

@@ -29,7 +29,7 @@ use quorate_wire::{ErrorBody, Limit};
 use crate::{
     effect::api::Moment,
     model::versions::HlcTimestamp,
-    storage::{Table, IoId, Unreadable, Write, metadata},
+    storage::{IoId, Table, Unreadable, Write, metadata},
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
@@ -216,8 +216,11 @@ impl HybridClock {
         self.offsets.extend(self.peer_offsets.values());
         self.offsets.sort_unstable();
         self.site_offsets.clear();
-        self.site_offsets
-            .extend(self.site_members.iter().filter_map(|peer| self.peer_offsets.get(peer)));
+        self.site_offsets.extend(
+            self.site_members
+                .iter()
+                .filter_map(|peer| self.peer_offsets.get(peer)),
+        );
         self.site_offsets.sort_unstable();
         let is_unreported = |member: &&NodeId| !self.peer_offsets.contains_key(member);
         self.unreported = self.members.iter().filter(is_unreported).count();
@@ -253,7 +256,8 @@ impl HybridClock {
     /// True if the clocks of a majority are known, our own included.
     pub(crate) const fn has_majority(&self) -> bool {
         self.offsets.len() >= self.unreported
-            || (!self.site_members.is_empty() && 2 * self.site_offsets.len() >= self.site_members.len())
+            || (!self.site_members.is_empty()
+                && 2 * self.site_offsets.len() >= self.site_members.len())
     }
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of all clocks, or
@@ -324,7 +328,10 @@ impl HybridClock {
             TimestampBound::Unread(_) => 0,
             TimestampBound::Known { ms, .. } => ms,
         };
-        let latest_ms = self.last_timestamp.ms().max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
+        let latest_ms = self
+            .last_timestamp
+            .ms()
+            .max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
         if !self.is_too_far_ahead(HlcTimestamp::at_ms(latest_ms), now) || !self.is_agreed(now) {
             return None;
         }
@@ -332,7 +339,10 @@ impl HybridClock {
         // Stay above all timestamps that correct clocks may have issued.
         self.last_timestamp = HlcTimestamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let TimestampBound::Known { ms, .. } = &mut self.bound {
-            let least = self.last_timestamp.ms().saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
+            let least = self
+                .last_timestamp
+                .ms()
+                .saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
             *ms = least.min(*ms);
         }
         Some(latest_ms - time_ms)

@@ -21,7 +21,7 @@ use crate::{
         Cluster,
         addresses::{ForgottenNode, LastSeen},
         pending_members::{
-            META_MEMBERS_KEY, MemberRecord, PendingMember, JoinResponse, records_from_bytes,
+            JoinResponse, META_MEMBERS_KEY, MemberRecord, PendingMember, records_from_bytes,
             records_to_bytes,
         },
     },
@@ -30,7 +30,7 @@ use crate::{
         event::Event,
         outbox::{Continuation, Outbox},
     },
-    message::{TrafficClass, Message},
+    message::{Message, TrafficClass},
     storage::Write,
 };
 
@@ -57,7 +57,8 @@ impl Cluster {
             // The file lists a founder for ever. If one has left the ring and still matters, the stored list
             // has it. Otherwise garbage collection would wait for it again after each restart.
             let id = member.id;
-            let has_left = self.initial_ring.member(id).is_some() && self.config.member(id).is_none();
+            let has_left =
+                self.initial_ring.member(id).is_some() && self.config.member(id).is_none();
             if !has_left || id == self.me {
                 self.add_peer(out, member.clone());
             }
@@ -92,7 +93,9 @@ impl Cluster {
     pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let forget_after_s = self.limits.pending_member_ttl.as_secs();
         for mut record in decode_members(out, members) {
-            record.last_seen_ago_s = record.last_seen_ago_s.max(forget_after_s - forget_after_s / 8);
+            record.last_seen_ago_s = record
+                .last_seen_ago_s
+                .max(forget_after_s - forget_after_s / 8);
             self.upsert_record(out, &record);
         }
     }
@@ -415,7 +418,9 @@ impl Cluster {
                 return false;
             }
             None if full => return false,
-            None if pending.last_seen.elapsed(now) >= self.limits.pending_member_ttl => return false,
+            None if pending.last_seen.elapsed(now) >= self.limits.pending_member_ttl => {
+                return false;
+            }
             Some(_) | None => {}
         }
         self.gossip.add(now, id);

@@ -37,7 +37,10 @@ pub(crate) struct SiteScope {
 impl SiteScope {
     /// Returns the scope of the one site that serves the clients of `via`.
     pub(crate) const fn local(via: NodeId) -> Self {
-        Self { entry_node: via, count: 1 }
+        Self {
+            entry_node: via,
+            count: 1,
+        }
     }
 
     /// Checks a request's `sites`, and returns their number.

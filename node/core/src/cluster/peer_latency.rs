@@ -142,7 +142,8 @@ impl PeerLatencies {
     pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
         let longer = tail + tail / TAIL_DECAY_DIVISOR * (READS_PER_SLOW_READ - 1);
-        self.tail_ns.insert(peer, clamp_tail_latency(longer, limits));
+        self.tail_ns
+            .insert(peer, clamp_tail_latency(longer, limits));
     }
 
     /// Returns the time within which a peer answers nearly all reads.
@@ -207,7 +208,10 @@ mod tests {
         for _ in 0..100 {
             peers.record_slow_read(peer, &limits);
         }
-        assert_eq!(peers.tail_latency(peer, &limits), limits.replica_timeout_max);
+        assert_eq!(
+            peers.tail_latency(peer, &limits),
+            limits.replica_timeout_max
+        );
     }
 
     #[test]

@@ -40,7 +40,11 @@ impl PendingMember {
                 weight,
                 ..
             } = &pending.member;
-            let Self { version, has_left: left, .. } = pending;
+            let Self {
+                version,
+                has_left: left,
+                ..
+            } = pending;
             (
                 *version,
                 *left,

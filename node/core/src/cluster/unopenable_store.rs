@@ -13,7 +13,7 @@ use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
 
 use super::{
     buckets::Catalogue,
-    pending_members::{ReplicaReport, JoinResponse},
+    pending_members::{JoinResponse, ReplicaReport},
 };
 
 /// Why a store must stay in place. Nodes are given by their names.
@@ -61,7 +61,10 @@ pub enum RebuildBlocker {
 /// # Errors
 ///
 /// One obstacle. Those that waiting cannot remove have precedence.
-pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, JoinResponse>) -> Result<(), RebuildBlocker> {
+pub fn check_rebuild(
+    me: NodeId,
+    responses: &BTreeMap<NodeId, JoinResponse>,
+) -> Result<(), RebuildBlocker> {
     let others = responses.iter().filter(|(node, _)| **node != me);
     let decoded: Vec<_> = others
         .filter_map(|(node, response)| {
@@ -78,8 +81,8 @@ pub fn check_rebuild(me: NodeId, responses: &BTreeMap<NodeId, JoinResponse>) -> 
     if ring.members().iter().all(|member| member.id != me) {
         return Err(RebuildBlocker::NotInRing);
     }
-    let catalogue =
-        Catalogue::of_config(config, ring.replicas_limit()).map_err(|_| RebuildBlocker::NoResponse)?;
+    let catalogue = Catalogue::of_config(config, ring.replicas_limit())
+        .map_err(|_| RebuildBlocker::NoResponse)?;
     // A node with an older configuration may not know that it has been suspended.
     let current = decoded.iter().filter(|(_, theirs, _)| theirs == config);
     let reports: BTreeMap<_, _> = current.map(|(node, _, report)| (*node, *report)).collect();

@@ -62,7 +62,11 @@ impl VersionHistory {
     }
 
     /// Returns a floor of at least `minimum` that replaces `old`, and lifts the ceiling to it.
-    pub(super) fn raise_floor(&mut self, old: BucketVersionFloor, minimum: u64) -> BucketVersionFloor {
+    pub(super) fn raise_floor(
+        &mut self,
+        old: BucketVersionFloor,
+        minimum: u64,
+    ) -> BucketVersionFloor {
         let above_purged = old
             .version
             .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));

@@ -97,7 +97,13 @@ impl RequestTracker {
     }
 
     /// Counts a client's request, and makes it current until [`leave`](Self::leave).
-    pub(crate) fn begin(&mut self, now: Moment, id: RequestId, principal: &Principal, request: &Request) {
+    pub(crate) fn begin(
+        &mut self,
+        now: Moment,
+        id: RequestId,
+        principal: &Principal,
+        request: &Request,
+    ) {
         self.now = now;
         let parent = self.next_trace_parent.take();
         let Some(summary) = RequestSummary::of(request, principal) else {
@@ -153,7 +159,8 @@ impl RequestTracker {
         let now = self.now.mono;
         if self.next_sweep <= now {
             self.next_sweep = now + SWEEP_EVERY;
-            let is_old = |open: &OpenRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
+            let is_old =
+                |open: &OpenRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
             let old = self.open.iter().filter(|(_, open)| is_old(open));
             for requester in old.map(|(requester, _)| *requester).collect::<Vec<_>>() {
                 self.remove(requester);
@@ -235,7 +242,9 @@ impl RequestTracker {
         node: NodeId,
         kind: CallKind,
     ) {
-        self.for_each_timeline(operation, |timeline| timeline.record_response(node, kind, now));
+        self.for_each_timeline(operation, |timeline| {
+            timeline.record_response(node, kind, now)
+        });
     }
 
     /// Looks at a message that leaves: it may be a call, or end a forwarded request.

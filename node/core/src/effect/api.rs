@@ -10,7 +10,7 @@ use quorate_wire::{ConnectCause, CredentialUse, Response};
 
 use crate::{
     effect::event::Event,
-    message::{TrafficClass, Message},
+    message::{Message, TrafficClass},
     storage::Command,
 };
 

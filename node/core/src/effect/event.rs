@@ -7,7 +7,7 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     model::{
         gc_epoch::GcEpoch,
-        versions::{Dot, OpId, NewActorRule, HlcTimestamp, VersionSet, counter::WindowEnd},
+        versions::{Dot, HlcTimestamp, NewActorRule, OpId, VersionSet, counter::WindowEnd},
     },
     storage::RecordKey,
 };

@@ -12,7 +12,7 @@ use crate::{
     message::range::MissingRanges,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{JobResult, OpHandle, StoredRecord},
-    storage::{RecordKey, IoId, Unreadable, Write, gap::RecordLoss},
+    storage::{IoId, RecordKey, Unreadable, Write, gap::RecordLoss},
 };
 
 /// The result of a read, for the operation that needs it.

@@ -20,7 +20,7 @@ use crate::{
         notice::{InternalEvent, Notice},
     },
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         range::{EpochFence, RangePage},
     },
     model::gc_epoch::GcEpoch,

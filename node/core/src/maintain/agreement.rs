@@ -14,18 +14,18 @@
 
 pub(crate) mod access;
 pub(crate) mod buckets;
-pub(crate) mod ring_commands;
+pub(crate) mod bulk_load_leases;
 pub(crate) mod config_change;
 pub(crate) mod fencing;
 pub(crate) mod finalize_upgrade;
-pub(crate) mod version_floors;
-pub(crate) mod bulk_load_leases;
 mod paxos;
+mod plan_warnings;
+pub(crate) mod ring_commands;
+pub(crate) mod ring_status;
 mod stage_broadcast;
 pub(crate) mod staging;
-pub(crate) mod ring_status;
+pub(crate) mod version_floors;
 mod voting;
-mod plan_warnings;
 
 use std::{sync::Arc, time::Duration};
 
@@ -146,7 +146,10 @@ impl Agreement {
             cx.send_config(from);
         } else if may_vote(cx, directory, epoch) {
             self.voting.yield_to(cx, from);
-            if value.as_ref().is_none_or(|next| is_valid_successor(cx, epoch, next)) {
+            if value
+                .as_ref()
+                .is_none_or(|next| is_valid_successor(cx, epoch, next))
+            {
                 self.voting.vote(cx, from, epoch, ballot, value);
             }
         }

@@ -16,20 +16,20 @@
 //! - `merkle` maintains the trees, and `scan` builds and audits them.
 //! - `scrub` uses the same scan to detect corrupt records.
 
-mod responses;
 mod dropped_buckets;
-pub(crate) mod site_lag;
-mod shared_ranges;
 mod merger;
 pub mod merkle;
-mod record_exchange;
+mod peer_requests;
 mod rebuild_monitor;
-mod status;
+mod record_exchange;
 mod request;
+mod responses;
 mod scan;
 pub(crate) mod scrub;
-mod peer_requests;
 mod session;
+mod shared_ranges;
+pub(crate) mod site_lag;
+mod status;
 #[cfg(test)]
 mod tests;
 mod tree_context;
@@ -44,13 +44,13 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use self::{
-    responses::PendingResponse,
-    dropped_buckets::{DELETE_TASK_ID, BucketDeleter},
-    shared_ranges::{SharedRanges, PairKey},
-    merkle::{forest::MerkleForest, collection_sections::Sections},
+    dropped_buckets::{BucketDeleter, DELETE_TASK_ID},
+    merkle::{collection_sections::Sections, forest::MerkleForest},
     rebuild_monitor::RebuildMonitor,
+    responses::PendingResponse,
     scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
+    shared_ranges::{PairKey, SharedRanges},
     tree_context::TreeContext,
 };
 use crate::{
@@ -63,7 +63,7 @@ use crate::{
     },
     replica::{JobResult, Rejection, merkle_hash::RecordHasher},
     runtime::{context::Cx, resend::ResendTimer},
-    storage::{RecordKey, ScanResult, IoId},
+    storage::{IoId, RecordKey, ScanResult},
 };
 
 /// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
@@ -129,7 +129,12 @@ impl AntiEntropy {
         let now = cluster.now.mono;
         let scrub = Scrub::new(scrub, now);
         let process_id = cluster.gossip.process_identity();
-        let mut forest = MerkleForest::new(&cluster.context_key, cluster.me, process_id, cluster.tree_depth());
+        let mut forest = MerkleForest::new(
+            &cluster.context_key,
+            cluster.me,
+            process_id,
+            cluster.tree_depth(),
+        );
         forest.move_audit_to(scrub.next_token());
         Self {
             forest,
@@ -229,7 +234,9 @@ impl AntiEntropy {
                 && cx.cluster.reaches(*peer)
                 && !self.sessions.values().any(running)
         });
-        let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next_session_at, *key)).collect();
+        let mut due: Vec<(Instant, PairKey)> = due
+            .map(|(key, pair)| (pair.next_session_at, *key))
+            .collect();
         due.sort_unstable();
         for (_, pair) in due {
             let has_same_locality = |session: &&Session| {
@@ -597,7 +604,12 @@ impl AntiEntropy {
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let process_id = self.forest.next_process_to_trust_seal();
-        let mut next = MerkleForest::new(&cluster.context_key, cluster.me, process_id, cluster.tree_depth());
+        let mut next = MerkleForest::new(
+            &cluster.context_key,
+            cluster.me,
+            process_id,
+            cluster.tree_depth(),
+        );
         next.restore_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {

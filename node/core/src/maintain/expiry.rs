@@ -37,14 +37,14 @@ use super::gc::{self, queue::GcQueue};
 use crate::{
     effect::notice::InternalEvent,
     model::key::successor,
-    replica::{Caller, JobResult, LocalRecord, Job, RecordChange, RecordWrite, Rejection},
+    replica::{Caller, Job, JobResult, LocalRecord, RecordChange, RecordWrite, Rejection},
     runtime::{
         context::Cx,
         derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
         governor::BackgroundJob,
     },
     storage::{
-        ScanBounds, RecordKey, Table, Write,
+        RecordKey, ScanBounds, Table, Write,
         due_work::{self, DueKind, DueWork},
         gap::RecordLoss,
     },
@@ -179,7 +179,12 @@ impl DerivedTable for Expiry {
         Some(self.backfill.invalidate_on_disk(loss))
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, _busy: Duration) -> MaintenanceStep {
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        _busy: Duration,
+    ) -> MaintenanceStep {
         let Some(mut step) = self.step.take() else {
             return self.begin_step(cx);
         };
@@ -191,12 +196,16 @@ impl DerivedTable for Expiry {
                 },
                 task,
             ) => match task {
-                ExpiryTask::ProcessDue(kind) => self.process_due_page(cx, &mut step, kind, page, more),
+                ExpiryTask::ProcessDue(kind) => {
+                    self.process_due_page(cx, &mut step, kind, page, more)
+                }
                 ExpiryTask::Sweep => self.sweep_page(cx, &mut step, page, more),
                 ExpiryTask::Backfill => self.backfill.on_page(cx, page, more),
                 ExpiryTask::VerifyRow => self.add_row_if_missing(&mut step, page),
             },
-            (Trigger::Due, ExpiryTask::ProcessDue(_) | ExpiryTask::Sweep) => step.wait_or_end(cx.now.mono),
+            (Trigger::Due, ExpiryTask::ProcessDue(_) | ExpiryTask::Sweep) => {
+                step.wait_or_end(cx.now.mono)
+            }
             // A later page has failed. The next step reads it again.
             (Trigger::Scanned { .. }, _) if step.pages > 0 => step.wait_or_end(cx.now.mono),
             (Trigger::Written, _) => {
@@ -218,7 +227,11 @@ impl Expiry {
     /// `built` is the stored value of [`due_work::META_BUILT_KEY`].
     pub(crate) fn new(built: Option<&Bytes>, now: Instant) -> Self {
         let tasks = DueKind::ALL.map(ExpiryTask::ProcessDue).into_iter();
-        let tasks = tasks.chain([ExpiryTask::Sweep, ExpiryTask::Backfill, ExpiryTask::VerifyRow]);
+        let tasks = tasks.chain([
+            ExpiryTask::Sweep,
+            ExpiryTask::Backfill,
+            ExpiryTask::VerifyRow,
+        ]);
         // A new process sweeps only the tombstones, to count them.
         let from = DueWork {
             kind: DueKind::Tombstone,
@@ -287,9 +300,13 @@ impl Expiry {
         let work = step.rows[position];
         let local_state = match done {
             JobResult::Stored { .. } => return,
-            JobResult::Read(local_state @ (LocalRecord::Present(_) | LocalRecord::Absent)) => local_state,
+            JobResult::Read(local_state @ (LocalRecord::Present(_) | LocalRecord::Absent)) => {
+                local_state
+            }
             // A record that replaces a lost one brings its own rows.
-            JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_unrecoverable(key) => LocalRecord::Absent,
+            JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_unrecoverable(key) => {
+                LocalRecord::Absent
+            }
             JobResult::Read(LocalRecord::Unreadable)
             | JobResult::Rejected(_)
             | JobResult::Coordinated { .. }
@@ -319,7 +336,10 @@ impl Expiry {
                 // An owner may object to the round.
                 self.retry(cx, work);
             }
-            ExpiryTask::ProcessDue(DueKind::Expiry) | ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => {}
+            ExpiryTask::ProcessDue(DueKind::Expiry)
+            | ExpiryTask::Sweep
+            | ExpiryTask::Backfill
+            | ExpiryTask::VerifyRow => {}
         }
     }
 
@@ -328,7 +348,9 @@ impl Expiry {
     }
 
     fn rewind_cursors(&mut self) {
-        self.cursors.iter_mut().for_each(|cursor| cursor.rewind_to(0));
+        self.cursors
+            .iter_mut()
+            .for_each(|cursor| cursor.rewind_to(0));
     }
 
     /// Makes a later pass read a row again, if it is still there.
@@ -384,11 +406,15 @@ impl Expiry {
     /// Returns the store command with which a task's next step begins. `None` if it has no work.
     fn first_command(&mut self, cx: &Cx<'_>, task: ExpiryTask) -> Option<MaintenanceStep> {
         let (start, end) = match task {
-            ExpiryTask::ProcessDue(DueKind::Compaction | DueKind::Tombstone) if !self.gc_has_capacity => return None,
+            ExpiryTask::ProcessDue(DueKind::Compaction | DueKind::Tombstone)
+                if !self.gc_has_capacity =>
+            {
+                return None;
+            }
             ExpiryTask::ProcessDue(kind) => {
-                let range = self
-                    .cursor(kind)
-                    .next_range(kind, due_horizon(cx, kind), cx.now.mono)?;
+                let range =
+                    self.cursor(kind)
+                        .next_range(kind, due_horizon(cx, kind), cx.now.mono)?;
                 (range.start, range.end)
             }
             ExpiryTask::Sweep => {
@@ -422,8 +448,9 @@ impl Expiry {
         let horizon = due_horizon(cx, kind);
         let before_ms = cx.time_lower_bound_ms().unwrap_or(0);
         let (rows, mut next) = parse_page(page, more);
-        let is_late =
-            |(work, key): &(DueWork, RecordKey)| is_overdue(cx, *work) && !is_strong(cx.cluster, key);
+        let is_late = |(work, key): &(DueWork, RecordKey)| {
+            is_overdue(cx, *work) && !is_strong(cx.cluster, key)
+        };
         let is_behind = kind == DueKind::Expiry && rows.iter().all(is_late);
         cx.batch_jobs(|cx| {
             for (work, key) in rows {
@@ -474,7 +501,8 @@ impl Expiry {
         cx.batch_jobs(|cx| {
             for (work, key) in rows {
                 tombstones += u64::from(work.kind == DueKind::Tombstone);
-                if work.unix_second < due_horizon(cx, work.kind) || !cx.cluster.is_owned_here(&key) {
+                if work.unix_second < due_horizon(cx, work.kind) || !cx.cluster.is_owned_here(&key)
+                {
                     step.submit(cx, work, &key, Job::Read);
                 }
             }
@@ -486,9 +514,15 @@ impl Expiry {
         step.wait_or_end(cx.now.mono)
     }
 
-    fn add_row_if_missing(&mut self, step: &mut ExpiryStep, page: &[(Bytes, Bytes)]) -> MaintenanceStep {
+    fn add_row_if_missing(
+        &mut self,
+        step: &mut ExpiryStep,
+        page: &[(Bytes, Bytes)],
+    ) -> MaintenanceStep {
         let mut batch = Vec::new();
-        if let Some((row, record_bytes)) = self.rows_to_verify.pop_front().filter(|_| page.is_empty()) {
+        if let Some((row, record_bytes)) =
+            self.rows_to_verify.pop_front().filter(|_| page.is_empty())
+        {
             step.rows.extend(DueWork::parse(&row).map(|(work, _)| work));
             batch.push(due_work::put(row, record_bytes));
         }
@@ -510,13 +544,19 @@ impl Expiry {
         let governed = cx.governor.pause_after_step(BackgroundJob::Expiry, took);
         let is_late = step.rows.first().is_some_and(|work| is_overdue(cx, *work));
         let pause = match step.task {
-            ExpiryTask::ProcessDue(DueKind::Expiry) if !self.is_expiring() || step.is_disk_full => TICK,
+            ExpiryTask::ProcessDue(DueKind::Expiry) if !self.is_expiring() || step.is_disk_full => {
+                TICK
+            }
             // Each round costs a sync on all members, so candidates should gather first.
-            ExpiryTask::ProcessDue(kind) if self.cursor(kind).remaining.is_none() => cx.limits.gc_interval,
+            ExpiryTask::ProcessDue(kind) if self.cursor(kind).remaining.is_none() => {
+                cx.limits.gc_interval
+            }
             // Clients make this work, so it must keep up with them under any load.
             ExpiryTask::ProcessDue(DueKind::Expiry) if is_late => Duration::ZERO,
             ExpiryTask::ProcessDue(_) => governed.min(took * 3),
-            ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => governed.max(took.min(TICK)),
+            ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => {
+                governed.max(took.min(TICK))
+            }
         };
         self.schedule.insert(step.task, cx.now.mono + pause);
     }
@@ -535,7 +575,13 @@ impl ExpiryStep {
         if self.pending_jobs > 0 || (!self.awaiting_paxos.is_empty() && took < PROPOSALS_WAIT) {
             return MaintenanceStep::Wait((took / 4).clamp(Duration::from_millis(1), TICK));
         }
-        MaintenanceStep::Write(self.stale_rows.iter().cloned().map(due_work::delete).collect())
+        MaintenanceStep::Write(
+            self.stale_rows
+                .iter()
+                .cloned()
+                .map(due_work::delete)
+                .collect(),
+        )
     }
 }
 

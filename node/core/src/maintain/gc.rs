@@ -93,16 +93,16 @@
 //! Not decided here: what is durable (the store), who is a member (`quorate_ring`), and where hints
 //! are (`hints`).
 
+mod eligibility;
 mod fence;
 pub(crate) mod queue;
 mod round;
-mod eligibility;
 mod voter;
 
 pub(crate) use self::{
+    eligibility::{cutoff_ms, has_long_vector, owner_directories, proposal},
     queue::CANDIDATES_MAX,
     round::TombstoneGc,
-    eligibility::{cutoff_ms, has_long_vector, owner_directories, proposal},
 };
 
 #[cfg(test)]

@@ -12,10 +12,10 @@
 //! they lack. `congestion` limits the size and number of pages in flight.
 
 mod compare_digests;
+pub(crate) mod congestion;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;
-pub(crate) mod congestion;
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use quorate_wire::Limit;
 use self::compare_digests::DigestComparison;
 use crate::{
     cluster::Cluster,
-    effect::notice::{HandoffResult, HandoffOutcome, InternalEvent, Notice},
+    effect::notice::{HandoffOutcome, HandoffResult, InternalEvent, Notice},
     message::{
         WriteAck,
         handoff::{Handoff, HandoffRecord},
@@ -39,14 +39,15 @@ use crate::{
         versions::{VersionSet, VersionVector},
     },
     replica::{
-        Caller, JobResult, LocalRecord, Job, Location, OpHandle, Rejection, StoredRecord, absence_proof::RangeTracker, merkle_hash::RecordHasher,
+        Caller, Job, JobResult, LocalRecord, Location, OpHandle, Rejection, StoredRecord,
+        absence_proof::RangeTracker, merkle_hash::RecordHasher,
     },
     runtime::{
         context::Cx,
-        scatter_gather::Gather,
-        governor::{TransferStep, SHARE_ALL},
+        governor::{SHARE_ALL, TransferStep},
         operation::{Flow, Input, Operation, Reply},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     storage::{RecordKey, gc_epochs::slot_of},
 };
@@ -170,7 +171,9 @@ impl HandoffOp {
                 LocalRecord::Absent | LocalRecord::Unreadable => {
                     copy.disposition = Some(Disposition::Delete(HandoffOutcome::Unreadable));
                 }
-                LocalRecord::Present(_) if copy.has_missed_gc(cx) => copy.disposition = Some(Disposition::Quarantine),
+                LocalRecord::Present(_) if copy.has_missed_gc(cx) => {
+                    copy.disposition = Some(Disposition::Quarantine)
+                }
                 decoded @ LocalRecord::Present(_) => copy.decoded = decoded,
             }
         }
@@ -231,7 +234,10 @@ impl HandoffOp {
     }
 
     fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
-        assert_eq!(self.pending_jobs, 0, "a step begins after the last one's jobs");
+        assert_eq!(
+            self.pending_jobs, 0,
+            "a step begins after the last one's jobs"
+        );
         self.step = step;
         self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
     }
@@ -257,7 +263,11 @@ impl HandoffOp {
 
     /// Chooses the recipients of each record, and asks them which records they have.
     fn compare(&mut self, cx: &mut Cx<'_>) {
-        for copy in self.copies.iter_mut().filter(|copy| copy.disposition.is_none()) {
+        for copy in self
+            .copies
+            .iter_mut()
+            .filter(|copy| copy.disposition.is_none())
+        {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());
             match recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
@@ -296,7 +306,10 @@ impl HandoffOp {
         let mut batches: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
-                batches.entry(*node).or_default().push(copy.snapshot.clone());
+                batches
+                    .entry(*node)
+                    .or_default()
+                    .push(copy.snapshot.clone());
             }
         }
         for (node, records) in batches {
@@ -366,7 +379,10 @@ impl HandoffOp {
                 let unchanged = watch
                     .as_ref()
                     .and_then(|watch| copy.record_if_unchanged(cx, watch));
-                Some(Job::DeleteIfUnchanged(copy.snapshot.record.clone(), unchanged))
+                Some(Job::DeleteIfUnchanged(
+                    copy.snapshot.record.clone(),
+                    unchanged,
+                ))
             }
             Disposition::Quarantine => Some(cx.quarantine_job(copy.snapshot.record.clone())),
         });
@@ -389,9 +405,10 @@ impl HandoffOp {
             JobResult::Rejected(Rejection::Limit(limit)) => {
                 Disposition::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
             }
-            JobResult::Rejected(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
-                Disposition::Keep(HandoffOutcome::Interrupted)
-            }
+            JobResult::Rejected(_)
+            | JobResult::Coordinated { .. }
+            | JobResult::GcStarted(_)
+            | JobResult::Strong(_) => Disposition::Keep(HandoffOutcome::Interrupted),
         });
     }
 
@@ -413,7 +430,11 @@ impl HandoffOp {
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         let work = TransferStep {
             records: self.copies.len(),
-            bytes: self.copies.iter().map(|copy| copy.snapshot.record.len()).sum(),
+            bytes: self
+                .copies
+                .iter()
+                .map(|copy| copy.snapshot.record.len())
+                .sum(),
             started_at: self.started_at,
             peer_share: self.peer_share,
         };
@@ -475,15 +496,23 @@ impl LocalCopy {
     }
 
     /// Returns the record if the store certainly still has it as the scan has found it.
-    fn record_if_unchanged(&self, cx: &mut Cx<'_>, watch: &RangeTracker) -> Option<Arc<StoredRecord>> {
+    fn record_if_unchanged(
+        &self,
+        cx: &mut Cx<'_>,
+        watch: &RangeTracker,
+    ) -> Option<Arc<StoredRecord>> {
         let LocalRecord::Present(stored) = &self.decoded else {
             return None;
         };
         let key = &self.snapshot.key;
         let is_intact =
             cx.replica.corruption_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
-        (is_intact && cx.replica.range_trackers.prove_unchanged(watch, key.store_key()))
-            .then(|| Arc::clone(stored))
+        (is_intact
+            && cx
+                .replica
+                .range_trackers
+                .prove_unchanged(watch, key.store_key()))
+        .then(|| Arc::clone(stored))
     }
 
     /// Returns what becomes of the copy after a recipient's verdict; `None` if that confirms the record.

@@ -31,15 +31,15 @@ use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        notice::{HandoffResult, HandoffOutcome},
+        notice::{HandoffOutcome, HandoffResult},
         outbox::ScanPurpose,
     },
-    maintain::handoff::{self, HandoffOp, recipients, congestion::CongestionWindow},
+    maintain::handoff::{self, HandoffOp, congestion::CongestionWindow, recipients},
     message::hint::HintTotals,
     model::key::successor,
     replica::{HintSummary, OpHandle, Replica},
     runtime::{context::Cx, resend::ResendTimer},
-    storage::{ScanBounds, Command, RecordKey, ScanResult, Table},
+    storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
 };
 
 /// Maximum number of pages on their way to all replicas.
@@ -111,7 +111,11 @@ impl HintedHandoff {
                 .entry(owner)
                 .or_insert_with(|| Destination::new(now));
             destination.update_rate(now);
-            let batches = self.batches.values().filter(|other| **other == owner).count();
+            let batches = self
+                .batches
+                .values()
+                .filter(|other| **other == owner)
+                .count();
             if !destination.can_start_batch(now, batches) {
                 continue;
             }
@@ -122,7 +126,10 @@ impl HintedHandoff {
             }
             self.batches
                 .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
-            assert!(self.batches.len() <= BATCHES_MAX, "pages in flight are bounded");
+            assert!(
+                self.batches.len() <= BATCHES_MAX,
+                "pages in flight are bounded"
+            );
             self.last_owner = Some(owner);
             self.next_tick = now + BATCH_INTERVAL;
             return;
@@ -130,7 +137,12 @@ impl HintedHandoff {
     }
 
     /// Handles the end of a handoff, if it was one of hints, and schedules the next.
-    pub(crate) fn on_handoff_ended(&mut self, cx: &mut Cx<'_>, handle: OpHandle, end: &HandoffResult) {
+    pub(crate) fn on_handoff_ended(
+        &mut self,
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        end: &HandoffResult,
+    ) {
         let Some(owner) = self.batches.remove(&handle) else {
             return;
         };
@@ -227,7 +239,12 @@ impl HintedHandoff {
         let command = Command::Scan {
             io_id,
             table: Table::Hints,
-            bounds: ScanBounds::new(self.next_scan_key.clone(), Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
+            bounds: ScanBounds::new(
+                self.next_scan_key.clone(),
+                Bytes::new(),
+                PAGE_ITEMS,
+                PAGE_BYTES,
+            ),
         };
         cx.out.scan(ScanPurpose::Hints, command);
     }
@@ -255,7 +272,8 @@ impl HintedHandoff {
         replica: &Replica,
     ) -> Vec<(NodeId, HintTotals)> {
         let all_totals = replica.hints().totals_by_owner();
-        all_totals.map(|totals| (totals.owner, self.owner_totals(cluster, totals)))
+        all_totals
+            .map(|totals| (totals.owner, self.owner_totals(cluster, totals)))
             .collect()
     }
 
@@ -322,7 +340,8 @@ impl Destination {
     /// True if another page may start, while `batches` are on their way.
     fn can_start_batch(&self, now: Instant, batches: usize) -> bool {
         // A new round through the hints would choose those again that are on their way.
-        let has_capacity = batches == 0 || (self.last_key.is_some() && batches < self.window.batches_max());
+        let has_capacity =
+            batches == 0 || (self.last_key.is_some() && batches < self.window.batches_max());
         has_capacity && self.idle_until <= now && self.backoff.is_due(now)
     }
 

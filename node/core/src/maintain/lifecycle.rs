@@ -5,8 +5,8 @@
 pub(crate) mod directory_state;
 pub(crate) mod gc_epochs;
 pub(crate) mod quarantine;
+pub(crate) mod quarantine_count;
 pub(crate) mod readiness;
 pub(crate) mod registration;
-pub(crate) mod quarantine_count;
 #[cfg(test)]
 mod tests;

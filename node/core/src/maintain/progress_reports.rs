@@ -142,14 +142,21 @@ impl ProgressReports {
         let is_broadcasting = cx.now.mono < self.broadcast_until;
         peers.retain(|node| {
             // A peer answers the first report that it takes.
-            outside && cluster.reaches(*node) && (is_broadcasting || !self.latest.contains_key(node))
+            outside
+                && cluster.reaches(*node)
+                && (is_broadcasting || !self.latest.contains_key(node))
         });
         peers.push(next);
         peers
     }
 
     /// Records a peer's report. Returns true if it is the first from that peer.
-    pub(crate) fn record(&mut self, cx: &Cx<'_>, from: NodeId, progress: &RingChangeProgress) -> bool {
+    pub(crate) fn record(
+        &mut self,
+        cx: &Cx<'_>,
+        from: NodeId,
+        progress: &RingChangeProgress,
+    ) -> bool {
         assert_eq!(
             progress.epoch,
             cx.cluster.config.epoch.get(),
@@ -174,7 +181,11 @@ impl ProgressReports {
     }
 
     /// Returns all reports of this epoch, together with this node's `own`.
-    pub(crate) fn with_own(&self, cx: &Cx<'_>, own: &RingChangeProgress) -> LiteMap<NodeId, RingChangeProgress> {
+    pub(crate) fn with_own(
+        &self,
+        cx: &Cx<'_>,
+        own: &RingChangeProgress,
+    ) -> LiteMap<NodeId, RingChangeProgress> {
         let mut all = self.latest.clone();
         all.insert(cx.cluster.me, *own);
         all
@@ -216,7 +227,9 @@ impl ProgressReports {
         if node == cx.cluster.me {
             return cx.replica.identity().uuid;
         }
-        let reported = self.latest_from(node).map(|report| NodeUuid::new(report.uuid));
+        let reported = self
+            .latest_from(node)
+            .map(|report| NodeUuid::new(report.uuid));
         let known = reported.or_else(|| directory.last_uuid_of(node));
         known.unwrap_or(NodeUuid::ANY)
     }

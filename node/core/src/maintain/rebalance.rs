@@ -57,11 +57,16 @@ pub(crate) struct Rebalancer {
 impl Rebalancer {
     pub(crate) fn new(stored: &StoredRing, cluster: &Cluster, identity: &Identity) -> Self {
         let config = &cluster.config;
-        let was_cleaned = stored.cleanup_state.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
+        let was_cleaned =
+            stored.cleanup_state.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
         // A data directory that has to be rebuilt may hold records of other owners.
         let is_clean = !identity.rebuilding && (was_cleaned || config.old_ring.is_none());
         Self {
-            transfers: TransferQueue::resume(cluster, identity.uuid, stored.transfer_checkpoint.as_deref()),
+            transfers: TransferQueue::resume(
+                cluster,
+                identity.uuid,
+                stored.transfer_checkpoint.as_deref(),
+            ),
             refill: Refill::default(),
             cleanup: (!is_clean).then(Cleanup::new),
             rebuild_planned_for: None,
@@ -144,7 +149,8 @@ impl Rebalancer {
 
     fn cancel_rebuild(&mut self, operations: &mut Operations) {
         self.rebuild_planned_for = None;
-        self.transfers.cancel_plan(operations, TransferReason::Rebuild);
+        self.transfers
+            .cancel_plan(operations, TransferReason::Rebuild);
     }
 
     /// Continues the cleanup. Returns true if it has just ended.
@@ -236,7 +242,11 @@ impl Rebalancer {
     }
 
     /// Returns the progress of the transfers for `reason`, while any are left.
-    pub(crate) fn transfer_progress(&self, reason: TransferReason, now: Instant) -> Option<JobProgress> {
+    pub(crate) fn transfer_progress(
+        &self,
+        reason: TransferReason,
+        now: Instant,
+    ) -> Option<JobProgress> {
         self.transfers
             .job_progress(reason, now)
             .filter(|_| !self.transfers.is_complete(reason))

@@ -270,7 +270,9 @@ impl TreeMessage {
         let record_key = |record_key: &RecordKey| 28 + record_key.key.len();
         20 + match self {
             Self::CompareHashes {
-                branches, suspect_leaves, ..
+                branches,
+                suspect_leaves,
+                ..
             } => 20 + branches.len() * 17 + suspect_leaves.len() * 5,
             Self::Hashes { differing, .. } => {
                 let sizes = differing.iter().map(|part| 12 + part.hashes.len() * 9);

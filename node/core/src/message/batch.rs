@@ -40,7 +40,9 @@ impl FramePacker {
     /// Adds a message to the last frame, or begins another.
     pub fn push(&mut self, message: Message) {
         let bytes = payload_bytes(&message).unwrap_or(usize::MAX);
-        self.bytes_left = self.bytes_left.and_then(|bytes_left| bytes_left.checked_sub(bytes));
+        self.bytes_left = self
+            .bytes_left
+            .and_then(|bytes_left| bytes_left.checked_sub(bytes));
         if let Some(last) = self.frames.last_mut()
             && self.bytes_left.is_some()
             && last.len() < MESSAGES_MAX

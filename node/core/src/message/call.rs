@@ -11,16 +11,16 @@ use quorate_wire::{
 };
 
 use crate::message::{
-    TrafficClass, Message, RpcId,
+    Message, RpcId, TrafficClass,
     anti_entropy::{AskRoots, Roots, TreeMessage},
     feed::WatchRequest,
     fetch::{Fetch, FetchReply, FindAbsent},
     gc::GcMessage,
     handoff::{Handoff, HandoffReceipt},
-    hint::{FetchHints, StoredHints, HintCounts, HintMessage},
+    hint::{FetchHints, HintCounts, HintMessage, StoredHints},
     maintenance::{
-        AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage,
-        ScrubProgress,
+        AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain,
+        MaintenanceMessage, ScrubProgress,
     },
     range::{PageRejection, RangePage, ReadRange},
     ring::{ConfirmEpoch, RingMessage},

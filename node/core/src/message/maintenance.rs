@@ -139,8 +139,13 @@ impl MaintenanceMessage {
     #[must_use]
     pub fn estimated_size(&self) -> usize {
         20 + match self {
-            Self::Scrubbing(_) | Self::Compacting(_) | Self::SetShare(_) | Self::CurrentShare(_) => 60,
-            Self::Discard(DiscardQuarantined { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
+            Self::Scrubbing(_)
+            | Self::Compacting(_)
+            | Self::SetShare(_)
+            | Self::CurrentShare(_) => 60,
+            Self::Discard(DiscardQuarantined { keys }) => {
+                keys.iter().map(|key| 4 + key.len()).sum()
+            }
             Self::Scrub(_)
             | Self::Compact(_)
             | Self::Drain(_)

@@ -36,7 +36,10 @@ impl FormatGate {
         if self.is_open(version) {
             return Ok(());
         }
-        let Self { min_version: since, feature } = self;
+        let Self {
+            min_version: since,
+            feature,
+        } = self;
         let message = format!(
             "{feature} needs cluster version {since}, but this cluster is at version {version}"
         );
@@ -53,4 +56,5 @@ pub const TRANSFER_STALLS: FormatGate = FormatGate::v3("reporting why a transfer
 pub const GAP_REPORTS: FormatGate = FormatGate::v3("accepting a loss through another node");
 
 /// The cause, problem and advice in the error of a forwarded write.
-pub const ERROR_CAUSES: FormatGate = FormatGate::v3("reporting the cause of an error to another node");
+pub const ERROR_CAUSES: FormatGate =
+    FormatGate::v3("reporting the cause of an error to another node");

@@ -59,7 +59,10 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         if self.is_empty() {
             self.front = Some((key, item));
         } else {
-            let position = self.by_position.last_key_value().map_or(0, |(last, _)| last + 1);
+            let position = self
+                .by_position
+                .last_key_value()
+                .map_or(0, |(last, _)| last + 1);
             self.insert(position, key, item);
         }
     }
@@ -85,7 +88,11 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     /// Empties the queue, and returns its items in order.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
-        let Self { front, by_position: rest, .. } = std::mem::replace(self, Self::new());
+        let Self {
+            front,
+            by_position: rest,
+            ..
+        } = std::mem::replace(self, Self::new());
         front
             .into_iter()
             .chain(rest.into_values())

@@ -153,7 +153,10 @@ impl Quorum {
         if !mode::of(bucket).has_tunable_quorums() {
             return Self::new(threshold, ring, partition, bucket.placement());
         }
-        Self::in_sites(threshold, ring.serving_owners(partition, bucket.placement(), site))
+        Self::in_sites(
+            threshold,
+            ring.serving_owners(partition, bucket.placement(), site),
+        )
     }
 
     /// Returns the quorum that needs every one of these nodes.

@@ -20,7 +20,7 @@
 //! Time is used for display, for expiry, and to forget old operation ids. It never orders versions,
 //! except in buckets where the last write wins ([`HlcTimestamp`]).
 
-mod write_checks;
+pub mod actor_rules;
 pub(crate) mod codec;
 mod context;
 mod digest;
@@ -28,28 +28,28 @@ mod dot;
 mod dot_allocation;
 pub mod mode;
 mod retry;
-pub mod actor_rules;
-mod timestamp;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timestamp;
 mod version_set;
 mod version_vector;
+mod write_checks;
 mod writer_table;
 
-pub(crate) use write_checks::{WriteChecks, Precondition, Rejection};
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;
+pub(crate) use write_checks::{Precondition, Rejection, WriteChecks};
 
+pub use actor_rules::NewActorRule;
 pub use context::{BadContext, Context, ContextKey, SEEN_OPS_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use dot_allocation::{
-    ApplyOutcome, EPOCH_LEASE, LeaseExhausted, DotAllocator, ReceiveError, MergeOutcome, VersionWrite,
-    coordinate, coordinate_with_rule, receive, receive_with_rule,
+    ApplyOutcome, DotAllocator, EPOCH_LEASE, LeaseExhausted, MergeOutcome, ReceiveError,
+    VersionWrite, coordinate, coordinate_with_rule, receive, receive_with_rule,
 };
 pub use mode::{counter, strong};
 pub use retry::RetryStatus;
-pub use actor_rules::NewActorRule;
 pub use timestamp::HlcTimestamp;
 pub use version_set::{
     Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,

@@ -39,7 +39,9 @@ impl Components {
                 }
             }
             Completion::ReadMany { io_id, values } => {
-                if let Some(ScanPurpose::ExistingRecords(handle)) = shared.out.take_scan_purpose(io_id) {
+                if let Some(ScanPurpose::ExistingRecords(handle)) =
+                    shared.out.take_scan_purpose(io_id)
+                {
                     return shared.out.notify(handle, Notice::Records(values));
                 }
                 shared
@@ -53,11 +55,9 @@ impl Components {
                     .handle_written(shared.out.io_id_counter(), io_id, durable),
             },
             Completion::DiskFull { io_id } => self.on_write_rejected(shared, io_id),
-            Completion::Scanned {
-                io_id,
-                items,
-                more,
-            } => self.route_page(shared, io_id, items, more),
+            Completion::Scanned { io_id, items, more } => {
+                self.route_page(shared, io_id, items, more)
+            }
             Completion::Failed { reason, .. } => {
                 self.store_failed = true;
                 shared.out.event(Event::StoreFailed { reason });
@@ -66,7 +66,12 @@ impl Components {
     }
 
     /// Runs the action that has waited for a write of the node's own state to become durable.
-    fn run_continuation(&mut self, shared: &mut SharedState, io_id: IoId, continuation: Continuation) {
+    fn run_continuation(
+        &mut self,
+        shared: &mut SharedState,
+        io_id: IoId,
+        continuation: Continuation,
+    ) {
         let cx = &mut shared.cx();
         match continuation {
             Continuation::Send(to, message) => cx.out.send(to, TrafficClass::Control, *message),
@@ -174,9 +179,12 @@ impl Components {
                     indexes: &self.indexes,
                     logs: &self.feed_logs,
                 };
-                self.range_server.on_scan_result(cx, sources, io_id, &page, more);
+                self.range_server
+                    .on_scan_result(cx, sources, io_id, &page, more);
             }
-            Some(ScanPurpose::DerivedTable) => self.derived_tables().on_page_scanned(cx, io_id, &page, more),
+            Some(ScanPurpose::DerivedTable) => self
+                .derived_tables()
+                .on_page_scanned(cx, io_id, &page, more),
             Some(ScanPurpose::ExistingRecords(handle)) => {
                 self.operations.deliver_notice(
                     cx,
@@ -192,7 +200,9 @@ impl Components {
                 self.rebalance.on_cleanup_page(cx, io_id, page, more);
                 self.drive_cleanup(cx);
             }
-            Some(ScanPurpose::Quarantine) => self.directory.on_quarantine_page(cx, io_id, page, more),
+            Some(ScanPurpose::Quarantine) => {
+                self.directory.on_quarantine_page(cx, io_id, page, more)
+            }
             Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, io_id, page, more),
             None => {}
         }
@@ -223,7 +233,8 @@ impl Components {
                 if shared.cluster.gaps.len() == known + 1 {
                     shared.replica.on_gap_opened(shared.out.io_id_counter());
                 }
-                self.derived_tables().invalidate(&shared.cx(), RecordLoss::Gap(gap));
+                self.derived_tables()
+                    .invalidate(&shared.cx(), RecordLoss::Gap(gap));
                 self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();

@@ -10,15 +10,17 @@ use quorate_gossip::Instant;
 use crate::{
     cluster::{Cluster, options::Options},
     maintain::{
-        agreement::{Agreement, fencing::Fencing, bulk_load_leases::BulkLoadLeases, staging::Staging},
+        agreement::{
+            Agreement, bulk_load_leases::BulkLoadLeases, fencing::Fencing, staging::Staging,
+        },
         anti_entropy::{AntiEntropy, site_lag::SiteLags},
         expiry::Expiry,
         gc::TombstoneGc,
         hints::HintedHandoff,
         lifecycle::directory_state::DirectoryState,
+        progress_reports::{ProgressReports, polling::ProgressPoller},
         rebalance::Rebalancer,
         record_recovery::CorruptionTotals,
-        progress_reports::{ProgressReports, polling::ProgressPoller},
     },
     runtime::{
         derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
@@ -96,7 +98,11 @@ impl Components {
             derived_schedule: MaintenanceSchedule::default(),
             #[cfg(test)]
             test_table: None,
-            feed_logs: FeedLogs::new(cluster, identity.total_starts, stored.feed_trim_positions.as_ref()),
+            feed_logs: FeedLogs::new(
+                cluster,
+                identity.total_starts,
+                stored.feed_trim_positions.as_ref(),
+            ),
             watchers: Watchers::default(),
             forward_dedup: ForwardDedup::default(),
             hints: HintedHandoff::new(now),

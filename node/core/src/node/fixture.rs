@@ -19,9 +19,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_gossip::{Config as GossipConfig, Instant, MessageKind, MemberState, MemberUpdate};
+use quorate_gossip::{Config as GossipConfig, Instant, MemberState, MemberUpdate, MessageKind};
 use quorate_ring::{
-    RingDecodeError, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch, Voter,
+    ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingDecodeError, RingEpoch, Voter,
 };
 use quorate_wire::{
     GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
@@ -36,8 +36,8 @@ use crate::{
         outbox::Outbox,
     },
     message::{
-        AnnounceResponse, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt, range::Row,
-        ring::RingMessage,
+        AnnounceResponse, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt,
+        range::Row, ring::RingMessage,
     },
     model::{
         limits::Limits,
@@ -49,13 +49,12 @@ use crate::{
     node::{Node, Options, StoredRing},
     runtime::context::SharedState,
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write,
+        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write, chunks,
         format::{self, Record},
         identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
             incarnation_table::{DirectoryVerdict, META_INCARNATIONS_KEY},
         },
-        chunks,
         quarantine::QUARANTINE_PREFIX,
         scan::bucket_of,
     },
@@ -172,7 +171,9 @@ pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
 /// is moving any more.
 pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let uuid = |_| NodeUuid::ANY;
-    moving_config(config, members).switch_reads(uuid).complete_change(uuid)
+    moving_config(config, members)
+        .switch_reads(uuid)
+        .complete_change(uuid)
 }
 
 /// The configuration after `config`, in which data moves to a ring with these members.
@@ -188,7 +189,10 @@ impl Fixture {
         Self::with_verdict(members, Some(DirectoryVerdict::Accepted))
     }
 
-    pub(crate) fn with_verdict(members: usize, directory_verdict: Option<DirectoryVerdict>) -> Self {
+    pub(crate) fn with_verdict(
+        members: usize,
+        directory_verdict: Option<DirectoryVerdict>,
+    ) -> Self {
         let options = options(members);
         let identity = options.identity.to_write();
         let mut fixture = Self {
@@ -320,7 +324,10 @@ impl Fixture {
 
     /// Makes the peers answer each of the node's range transfer requests with these records, until
     /// it sends no more. Returns which token ranges were requested, and from whom.
-    pub(crate) fn serve_transfers(&mut self, records: &[Row]) -> Vec<(NodeId, RangeInclusive<u64>)> {
+    pub(crate) fn serve_transfers(
+        &mut self,
+        records: &[Row],
+    ) -> Vec<(NodeId, RangeInclusive<u64>)> {
         let mut requested = Vec::new();
         loop {
             let pulls = self.take_range_reads();
@@ -431,8 +438,13 @@ impl Fixture {
             {
                 return;
             }
-            Message::Announce { announcement: process, .. } => {
-                let Some(directory_verdict) = self.directory_verdict else { return };
+            Message::Announce {
+                announcement: process,
+                ..
+            } => {
+                let Some(directory_verdict) = self.directory_verdict else {
+                    return;
+                };
                 // A refused data directory gets a new UUID, so the peers see it as another data directory.
                 let directory_verdict = match process.uuid {
                     OWN_UUID => directory_verdict,
@@ -627,7 +639,10 @@ impl Fixture {
     }
 
     /// Removes and returns the node's sent messages for which `kind` returns `Some`, with their receivers.
-    pub(crate) fn take_sent<T>(&mut self, kind: impl Fn(&Message) -> Option<T>) -> Vec<(NodeId, T)> {
+    pub(crate) fn take_sent<T>(
+        &mut self,
+        kind: impl Fn(&Message) -> Option<T>,
+    ) -> Vec<(NodeId, T)> {
         let mut found = Vec::new();
         self.sent.retain(|(to, message)| match kind(message) {
             Some(matched) => {

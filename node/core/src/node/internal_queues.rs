@@ -13,11 +13,11 @@ use crate::{
         outbox::Continuation,
     },
     maintain::{anti_entropy::AntiEntropy, gc::queue::GcQueue, record_recovery::recover},
-    message::{TrafficClass, Message},
+    message::{Message, TrafficClass},
     node::components::Components,
     replica::{Caller, JobResult, Location, RecordChange},
     runtime::context::SharedState,
-    serve::{write_batch, peer_requests, put, range::server::RangeServer, strong},
+    serve::{peer_requests, put, range::server::RangeServer, strong, write_batch},
     storage::{
         Command,
         gap::{GapChange, RecordLoss},
@@ -78,10 +78,10 @@ impl Components {
                 recover(&mut shared.cx(), operations, totals, &corruption);
             } else if let Some(output) = shared.cluster.gossip.poll_output() {
                 self.route_gossip(shared, output);
-            } else if let Some(handle) = shared
-                .wake_permits
-                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.waiter_reads_max)
-            {
+            } else if let Some(handle) = shared.wake_permits.grant_next_permit(
+                shared.cluster.now.mono,
+                shared.cluster.limits.waiter_reads_max,
+            ) {
                 shared.out.notify(handle, Notice::ReadPermit);
             } else {
                 break;
@@ -106,7 +106,8 @@ impl Components {
                 self.corruption_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
-            self.derived_tables().on_write_finished(&shared.cx(), Some(change));
+            self.derived_tables()
+                .on_write_finished(&shared.cx(), Some(change));
         }
     }
 
@@ -139,13 +140,19 @@ impl Components {
             }
             Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             Caller::Op(handle)
-                if is_stored && !cx.may_acknowledge() && self.operations.counts_local_acks(handle) =>
+                if is_stored
+                    && !cx.may_acknowledge()
+                    && self.operations.counts_local_acks(handle) =>
             {
                 cx.out.delay_ack(handle, done);
             }
             Caller::Op(handle) => cx.out.notify(handle, Notice::JobDone(done)),
-            Caller::BulkItem(handle, number) => cx.out.notify(handle, Notice::BulkItemDone(number, done)),
-            Caller::Peer(node, id) => peer_requests::send_write_verdict(cx, node, id, record_key, done),
+            Caller::BulkItem(handle, number) => {
+                cx.out.notify(handle, Notice::BulkItemDone(number, done))
+            }
+            Caller::Peer(node, id) => {
+                peer_requests::send_write_verdict(cx, node, id, record_key, done)
+            }
             Caller::Proposer(node, id) => {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
             }
@@ -153,7 +160,14 @@ impl Components {
                 peer_requests::respond_to_fetch(cx, node, id, omissions, record_key, done);
             }
             Caller::LaggingPeer(node, id) => {
-                peer_requests::send_whole_record(cx, &mut self.operations, node, id, record_key, &done);
+                peer_requests::send_whole_record(
+                    cx,
+                    &mut self.operations,
+                    node,
+                    id,
+                    record_key,
+                    &done,
+                );
             }
         }
     }
@@ -223,7 +237,8 @@ impl Components {
                 // records, before the node serves again.
                 self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
                 self.gc.candidates = GcQueue::default();
-                self.derived_tables().invalidate(&shared.cx(), RecordLoss::Quarantine);
+                self.derived_tables()
+                    .invalidate(&shared.cx(), RecordLoss::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
@@ -246,7 +261,8 @@ impl Components {
                     self.hints.on_peer_up(&mut shared.cx(), update.node);
                 }
                 // All nodes hear when a slow peer refutes a suspicion. Their handshakes would make it slower.
-                if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node) {
+                if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node)
+                {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
                     self.directory
                         .announce_directory(&mut shared.cx(), update.node);

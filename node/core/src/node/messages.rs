@@ -12,10 +12,12 @@ use crate::{
         lifecycle::{gc_epochs::store_gc_epoch, quarantine::reads_store},
     },
     message::{
-        TrafficClass, Message, RpcId, WriteAck,
+        Message, RpcId, TrafficClass, WriteAck,
         anti_entropy::TreeMessage,
         gc::GcMessage,
-        maintenance::{AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage},
+        maintenance::{
+            AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, MaintenanceMessage,
+        },
         ring::RingMessage,
     },
     node::{components::Components, view::StateView},
@@ -24,10 +26,10 @@ use crate::{
     serve::{
         admin::maintenance::transfer_share,
         dispatch::begin_forwarded,
-        write_batch::absence_check,
         peer_requests,
         range::{kinds::PageSources, query::delete_stale_entries, server::PageCaller},
         strong,
+        write_batch::absence_check,
     },
 };
 
@@ -65,7 +67,9 @@ impl Components {
             Message::Ring { id, message } => {
                 if let RingMessage::ProgressReport(progress) = &message {
                     shared.cluster.set_draining(from, progress.draining);
-                    shared.cluster.set_blocking_condition(from, progress.blocking_condition);
+                    shared
+                        .cluster
+                        .set_blocking_condition(from, progress.blocking_condition);
                 }
                 self.route_ring_message(&mut shared.cx(), from, id, message);
             }
@@ -133,19 +137,31 @@ impl Components {
             Message::Members { members } => {
                 shared.cluster.merge_members(&mut shared.out, &members);
             }
-            Message::Announce { announcement: process, abandoned_uuid: left, peer_incarnations: known } => {
+            Message::Announce {
+                announcement: process,
+                abandoned_uuid: left,
+                peer_incarnations: known,
+            } => {
                 self.directory
                     .handle_announcement(cx, from, &process, left, &known);
             }
             Message::Announced(response) => self.directory.on_announce_response(cx, from, response),
             Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
-            Message::HeartbeatResponse { id, wall_ms, .. } => cx.record_peer_clock(from, id, wall_ms),
+            Message::HeartbeatResponse { id, wall_ms, .. } => {
+                cx.record_peer_clock(from, id, wall_ms)
+            }
             Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
         }
     }
 
     /// Routes a replica's verdict to its read repair, which is not an operation, or else to its write.
-    fn route_verdict(&mut self, shared: &mut SharedState, from: NodeId, id: RpcId, verdict: WriteAck) {
+    fn route_verdict(
+        &mut self,
+        shared: &mut SharedState,
+        from: NodeId,
+        id: RpcId,
+        verdict: WriteAck,
+    ) {
         let cx = &mut shared.cx();
         if cx.repairs.on_verdict(cx.out, from, id, &verdict) {
             cx.out

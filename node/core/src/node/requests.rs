@@ -10,11 +10,13 @@ use crate::{
         api::{Output, RequestId},
         event::Event,
     },
-    maintain::agreement::{access, buckets, config_change::ConfigChangeOp, finalize_upgrade, ring_status::ring_status},
+    maintain::agreement::{
+        access, buckets, config_change::ConfigChangeOp, finalize_upgrade, ring_status::ring_status,
+    },
     message::Principal,
     node::components::Components,
     runtime::context::{Origin, SharedState},
-    serve::dispatch::{admit, dispatch_request, classify_urgency, overload_error},
+    serve::dispatch::{admit, classify_urgency, dispatch_request, overload_error},
 };
 
 impl Components {

@@ -39,7 +39,9 @@ const TIMERS: &[Timer] = &[
         fire: |_, SharedState { cluster, .. }| cluster.gossip.handle_timeout(cluster.now.mono),
     },
     Timer {
-        deadline: |components, shared| unless_quarantining(shared, components.anti_entropy.poll_timeout()),
+        deadline: |components, shared| {
+            unless_quarantining(shared, components.anti_entropy.poll_timeout())
+        },
         fire: run_anti_entropy,
     },
     Timer {
@@ -111,7 +113,9 @@ fn run_anti_entropy(components: &mut Components, shared: &mut SharedState) {
         governor.tick(now, load.requests, cluster.limits.requests_max);
     }
     let recovering = components.operations.recoveries().len();
-    components.anti_entropy.on_timeout(&mut shared.cx(), recovering);
+    components
+        .anti_entropy
+        .on_timeout(&mut shared.cx(), recovering);
     components
         .site_lags
         .persist_if_due(&mut shared.cx(), &components.anti_entropy);

@@ -120,7 +120,11 @@ impl<'a> StateView<'a> {
     /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
     pub fn rebuild_transfers_left(self) -> usize {
-        let progress = self.components.rebalance.transfers.progress(TransferReason::Rebuild);
+        let progress = self
+            .components
+            .rebalance
+            .transfers
+            .progress(TransferReason::Rebuild);
         progress.total - progress.done
     }
 
@@ -139,7 +143,8 @@ impl<'a> StateView<'a> {
     pub fn is_authoritative(self) -> bool {
         let directory = self.shared.cluster.config.directory(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
-        self.components.directory.is_accepted() && directory.is_none_or(|directory| directory == uuid)
+        self.components.directory.is_accepted()
+            && directory.is_none_or(|directory| directory == uuid)
     }
 
     pub(super) fn replica_report(self) -> ReplicaReport {
@@ -165,8 +170,8 @@ impl<'a> StateView<'a> {
     /// True if no ring change, cleanup or quarantine is in progress on this node.
     #[must_use]
     pub fn is_settled(self) -> bool {
-        let moving =
-            self.shared.cluster.config.phase != Phase::Stable || !self.components.rebalance.is_clean();
+        let moving = self.shared.cluster.config.phase != Phase::Stable
+            || !self.components.rebalance.is_clean();
         !moving && !self.shared.replica.is_quarantining()
     }
 
@@ -316,7 +321,9 @@ impl<'a> StateView<'a> {
         // The same rules as in `Cx::may_vote`, as far as this node knows the state of the others.
         let abstains = |node| {
             cluster.config.is_suspended(node)
-                || node == cluster.me && self.is_accepted_by_site_only() && bucket.info.site_count() > 1
+                || node == cluster.me
+                    && self.is_accepted_by_site_only()
+                    && bucket.info.site_count() > 1
         };
         let usable =
             |node| cluster.reaches(node) && !(bucket.rules().uses_consensus() && abstains(node));
@@ -629,7 +636,10 @@ impl<'a> StateView<'a> {
             rebuilding,
             behind_keys,
             site_lags: self.site_lags(),
-            building: self.components.indexes.builds_in_progress(&self.shared.cluster),
+            building: self
+                .components
+                .indexes
+                .builds_in_progress(&self.shared.cluster),
             jobs: self.jobs(),
             stalls: stall::report(
                 &self.shared.cluster,
@@ -654,8 +664,14 @@ impl<'a> StateView<'a> {
             (JobKind::Rebuild, transfers(TransferReason::Rebuild)),
             (JobKind::Refill, transfers(TransferReason::Refill)),
             (JobKind::Transfer, transfers(TransferReason::RingChange)),
-            (JobKind::Cleanup, self.components.rebalance.cleanup_progress(now)),
-            (JobKind::Scrub, self.components.anti_entropy.scrub_progress(now)),
+            (
+                JobKind::Cleanup,
+                self.components.rebalance.cleanup_progress(now),
+            ),
+            (
+                JobKind::Scrub,
+                self.components.anti_entropy.scrub_progress(now),
+            ),
         ];
         jobs.into_iter()
             .filter_map(|(kind, progress)| {
@@ -670,7 +686,8 @@ impl<'a> StateView<'a> {
     /// The number of hints that this node holds for each replica.
     fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
         let totals = self.shared.replica.hints().totals_by_owner();
-        totals.map(|total| (self.shared.cluster.name(total.owner), total.count as u64))
+        totals
+            .map(|total| (self.shared.cluster.name(total.owner), total.count as u64))
             .collect()
     }
 }

@@ -179,7 +179,10 @@ impl RecordCache {
 
     /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
     fn evict_next(&mut self) {
-        let cache_key = self.eviction_queue.pop_front().expect("bytes are those of records");
+        let cache_key = self
+            .eviction_queue
+            .pop_front()
+            .expect("bytes are those of records");
         let entry = self.records.get_mut(&cache_key).expect("each record once");
         if std::mem::take(&mut entry.recently_used) {
             self.eviction_queue.push_back(cache_key);
@@ -209,7 +212,10 @@ mod tests {
     }
 
     fn stored(bytes: &'static [u8]) -> Arc<StoredRecord> {
-        Arc::new(StoredRecord::new(Record::default(), Bytes::from_static(bytes)))
+        Arc::new(StoredRecord::new(
+            Record::default(),
+            Bytes::from_static(bytes),
+        ))
     }
 
     #[test]
@@ -233,7 +239,10 @@ mod tests {
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
         cache.remove(&location(1));
         assert!(cache.find(&location(1)).is_none());
-        assert_eq!((cache.bytes, cache.eviction_queue.len()), (RECORD_OVERHEAD_BYTES + 1, 1));
+        assert_eq!(
+            (cache.bytes, cache.eviction_queue.len()),
+            (RECORD_OVERHEAD_BYTES + 1, 1)
+        );
         cache.insert(&location(1), &stored(b"again"));
         assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
         assert_eq!(cache.eviction_queue.len(), 1);

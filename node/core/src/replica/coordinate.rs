@@ -10,18 +10,18 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
+    job::{ActiveKey, Caller, JobResult, JobWait, Rejection, WriteIntent},
     local_record::{LocalRecord, encode_record},
-    job::{ActiveKey, Caller, JobResult, WriteIntent, Rejection, JobWait},
     location::Location,
     size_limit::check_record_size,
 };
 use crate::{
     model::versions::{
-        WriteChecks, ApplyOutcome, OpId, ReceiveError, MergeOutcome, VersionSet, VersionWrite,
+        ApplyOutcome, MergeOutcome, OpId, ReceiveError, VersionSet, VersionWrite, WriteChecks,
         counter::{AckState, IncrementArgs},
         mode::{
             WriteEffect, document, lww,
-            restore::{self, RestorePayload, RestoreAs},
+            restore::{self, RestoreAs, RestorePayload},
             set, siblings,
         },
         receive, receive_with_rule,
@@ -39,7 +39,8 @@ impl Replica {
     ) -> JobWait {
         match self.try_coordinate(entry, location, intent) {
             Ok((result, waits)) => {
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
                 waits
             }
             Err(rejection) => {
@@ -60,7 +61,8 @@ impl Replica {
             self.counters
                 .build_on_delivered_hint(location, gc_epoch, &mut intent);
         }
-        let suspect = entry.latest.is_suspect() && !self.corruptions.is_unrecoverable(&location.key);
+        let suspect =
+            entry.latest.is_suspect() && !self.corruptions.is_unrecoverable(&location.key);
         let merged = match (&entry.latest, &intent.base) {
             (LocalRecord::Unreadable, None) if suspect => return Err(Rejection::Unreadable),
             (latest, Some(base)) => {
@@ -170,7 +172,9 @@ impl Replica {
         let allocator = &mut self.dot_allocator;
         match intent.effect {
             WriteEffect::AddSibling => siblings::put(local, allocator, write, admission),
-            WriteEffect::UpdateSiblings => siblings::renewal::put_keeping_expiry(local, allocator, write, admission),
+            WriteEffect::UpdateSiblings => {
+                siblings::renewal::put_keeping_expiry(local, allocator, write, admission)
+            }
             WriteEffect::Renew => siblings::renewal::renew(local, allocator, write, admission),
             WriteEffect::AddSetMember => set::add(local, allocator, write, admission),
             WriteEffect::Overwrite => lww::put(local, allocator, write, admission),
@@ -199,8 +203,14 @@ impl Replica {
     ) -> Result<ApplyOutcome, Rejection> {
         admission.check(local, write)?;
         let gc_epoch = self.gc_epoch(location.key.token);
-        self.counters
-            .apply(&mut self.dot_allocator, location, gc_epoch, local, write, increment)
+        self.counters.apply(
+            &mut self.dot_allocator,
+            location,
+            gc_epoch,
+            local,
+            write,
+            increment,
+        )
     }
 
     /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a

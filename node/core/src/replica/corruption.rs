@@ -94,7 +94,12 @@ impl CorruptionTracker {
     pub(super) fn on_corruption_found(&mut self, corruption: &Corruption) {
         let location = corruption.location();
         let (again, overwritten) = match corruption {
-            Corruption::Unreadable(_) => (self.by_location.get(location).is_some_and(|k| k.overwritten), false),
+            Corruption::Unreadable(_) => (
+                self.by_location
+                    .get(location)
+                    .is_some_and(|k| k.overwritten),
+                false,
+            ),
             Corruption::Suspect(_) => (false, true),
         };
         if again {

@@ -6,7 +6,7 @@ use quorate_wire::Limit;
 
 use super::{
     fallback_shards::{FallbackShards, LastWrite},
-    job::{WriteIntent, Rejection},
+    job::{Rejection, WriteIntent},
     location::Location,
 };
 use crate::model::{
@@ -14,7 +14,7 @@ use crate::model::{
     limits::Limits,
     versions::{
         Actor, ApplyOutcome, Dot, DotAllocator, NewActorRule, VersionSet, VersionWrite,
-        counter::{AckState, Counter, CounterRejection, IncrementArgs, WindowEnd, Increment},
+        counter::{AckState, Counter, CounterRejection, Increment, IncrementArgs, WindowEnd},
     },
 };
 

@@ -2,8 +2,8 @@
 
 use super::{
     Replica,
+    job::{ActiveKey, Caller, CompactionVote, JobWait, Rejection},
     local_record::encode_record,
-    job::{ActiveKey, Caller, CompactionVote, Rejection, JobWait},
     location::Location,
 };
 use crate::model::versions::{
@@ -33,9 +33,11 @@ impl Replica {
             let is_counting = counter
                 .newest_actor_of(uuid)
                 .is_some_and(|own| base.actors.contains(&own));
-            let is_in_turn =
-                counter.voted_round == base.round || counter.voted_round < base.round && vote.is_first_vote;
-            let agrees = is_in_turn && !is_counting && counter.compacted_part_hash(base) == Some(vote.part_hash);
+            let is_in_turn = counter.voted_round == base.round
+                || counter.voted_round < base.round && vote.is_first_vote;
+            let agrees = is_in_turn
+                && !is_counting
+                && counter.compacted_part_hash(base) == Some(vote.part_hash);
             counter.voted_round = base.round;
             agrees
         })
@@ -49,7 +51,9 @@ impl Replica {
         caller: Caller,
         base: CompactedBase,
     ) -> JobWait {
-        self.update_intact_counter(entry, location, caller, |counter| counter.commit_compaction(base))
+        self.update_intact_counter(entry, location, caller, |counter| {
+            counter.commit_compaction(base)
+        })
     }
 
     /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.

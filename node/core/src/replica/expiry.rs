@@ -1,8 +1,8 @@
 //! Removes expired values.
 
 use super::{
-    local_record::encode_record,
     job::{ActiveKey, JobWait},
+    local_record::encode_record,
     location::Location,
 };
 

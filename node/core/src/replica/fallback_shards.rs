@@ -85,7 +85,8 @@ impl FallbackShards {
             self.delivered_bytes = 0;
         }
         self.delivered_bytes += ENTRY_BYTES + key.key.len() + bytes;
-        self.delivered_hints.insert(key.deep_copy(), (last, hint.clone()));
+        self.delivered_hints
+            .insert(key.deep_copy(), (last, hint.clone()));
     }
 
     /// Returns the delivered hint on which a write from `at_ms` can build.

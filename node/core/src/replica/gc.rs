@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{
     Replica,
+    job::{ActiveKey, Caller, GcRequest, JobResult, Rejection},
     local_record::{LocalRecord, encode_record},
-    job::{ActiveKey, Caller, JobResult, GcRequest, Rejection},
     location::Location,
 };
 use crate::model::versions::digest;
@@ -48,7 +48,8 @@ impl Replica {
             false => encode_record(&location.key, version_set.with_pruned_vector(), false),
         };
         let result = JobResult::GcStarted(stored);
-        self.job_results.push_back((caller, location.clone(), result));
+        self.job_results
+            .push_back((caller, location.clone(), result));
         self.store_latest_state(io_ids, entry, location, None, [(caller, None)].into());
     }
 

@@ -15,8 +15,8 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    local_record::{LocalRecord, StoredRecord},
     job::Job,
+    local_record::{LocalRecord, StoredRecord},
     location::Location,
 };
 use crate::{
@@ -103,7 +103,10 @@ impl HintIndex {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.by_owner.values().map(|backlog| backlog.keys.len()).sum()
+        self.by_owner
+            .values()
+            .map(|backlog| backlog.keys.len())
+            .sum()
     }
 
     pub(crate) fn owners(&self) -> impl Iterator<Item = NodeId> + '_ {
@@ -169,7 +172,10 @@ impl HintIndex {
         self.bytes = self.bytes - before + bytes;
         debug_assert_eq!(
             self.bytes,
-            self.by_owner.values().map(|backlog| backlog.bytes).sum::<usize>(),
+            self.by_owner
+                .values()
+                .map(|backlog| backlog.bytes)
+                .sum::<usize>(),
             "the limit on hints covers those for every replica"
         );
     }
@@ -183,7 +189,10 @@ impl HintIndex {
             self.bytes -= existing.bytes;
         }
         if backlog.keys.is_empty() {
-            assert_eq!(backlog.bytes, 0, "every hint releases the bytes that it took");
+            assert_eq!(
+                backlog.bytes, 0,
+                "every hint releases the bytes that it took"
+            );
             self.by_owner.remove(&owner);
         }
     }

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     model::{
         limits::Limits,
-        versions::{EPOCH_LEASE, DotAllocator},
+        versions::{DotAllocator, EPOCH_LEASE},
     },
     storage::{
         Command,
@@ -96,7 +96,11 @@ impl Replica {
     /// are reserved. A reservation that is still being written is included, so that storing the identity
     /// cannot undo it.
     fn identity_to_store(&self) -> Identity {
-        let ahead = if self.is_extending_lease { EPOCH_LEASE } else { 0 };
+        let ahead = if self.is_extending_lease {
+            EPOCH_LEASE
+        } else {
+            0
+        };
         Identity {
             lease_end: self.identity.lease_end + ahead,
             ..self.identity
@@ -123,7 +127,8 @@ impl Replica {
             writes: vec![identity.to_write()],
         });
         self.slice.close_batch();
-        self.pending_writes.insert(io_id, WritePurpose::EpochLease { uuid, end });
+        self.pending_writes
+            .insert(io_id, WritePurpose::EpochLease { uuid, end });
     }
 
     pub(super) fn on_epoch_lease_stored(&mut self, uuid: NodeUuid, end: u64) {

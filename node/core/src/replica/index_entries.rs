@@ -11,8 +11,8 @@ use quorate_wire::IndexInfo;
 
 use super::{
     Replica,
-    local_record::{LocalRecord, IndexEntries, StoredRecord},
     job::ActiveKey,
+    local_record::{IndexEntries, LocalRecord, StoredRecord},
     location::Location,
 };
 use crate::storage::{RecordKey, index};

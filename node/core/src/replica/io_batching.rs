@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use super::{
     Replica,
+    io_batch_state::{OpenBatch, WriteKind},
     job::{ActiveKey, WritePurpose, next_io_id},
     location::Location,
-    io_batch_state::{OpenBatch, WriteKind},
 };
 use crate::storage::{Command, IoId, Unreadable, Write};
 
@@ -60,9 +60,14 @@ impl Replica {
     }
 
     pub(crate) fn poll_command(&mut self) -> Option<Command> {
-        assert_eq!(self.slice.nesting_depth, 0, "a command leaves after its slice");
+        assert_eq!(
+            self.slice.nesting_depth, 0,
+            "a command leaves after its slice"
+        );
         let command = self.commands.pop_front()?;
-        if let Some(WritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&command.io_id()) {
+        if let Some(WritePurpose::Records { records, .. }) =
+            self.pending_writes.get_mut(&command.io_id())
+        {
             // The records of a Merkle leaf must be adjacent.
             records.sort_unstable();
         }

@@ -11,7 +11,7 @@ use super::{
     corruption::CorruptionId,
     local_record::{LocalRecord, StoredRecord},
     location::Location,
-    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
 };
 pub(crate) use crate::model::versions::Rejection;
 use crate::{
@@ -21,13 +21,13 @@ use crate::{
         indexed_queue::IndexedQueue,
         limits::RECORD_METADATA_BYTES,
         versions::{
-            WriteChecks, Dot, NewActorRule, VersionSet, VersionVector, VersionWrite,
+            Dot, NewActorRule, VersionSet, VersionVector, VersionWrite, WriteChecks,
             counter::CompactedBase,
             mode::{WriteEffect, document::edit::EditKind},
             strong::Round,
         },
     },
-    storage::{RecordKey, IoId, format::Record, chunks},
+    storage::{IoId, RecordKey, chunks, format::Record},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -127,13 +127,20 @@ impl Caller {
         match self {
             // An operation's job is background work if it merges a record for a range transfer, or
             // removes a record in the cleanup after a ring change.
-            Self::Op(_) => matches!(job, Job::Merge(_) | Job::DeleteIfUnchanged(..) | Job::Quarantine(..)),
+            Self::Op(_) => matches!(
+                job,
+                Job::Merge(_) | Job::DeleteIfUnchanged(..) | Job::Quarantine(..)
+            ),
             Self::Peer(..)
             | Self::PeerRead(..)
             | Self::LaggingPeer(..)
             | Self::HintLookup(_)
             | Self::Proposer(..) => false,
-            Self::BulkItem(..) | Self::AntiEntropy(_) | Self::Expiry(_) | Self::Gc(_) | Self::Nobody => true,
+            Self::BulkItem(..)
+            | Self::AntiEntropy(_)
+            | Self::Expiry(_)
+            | Self::Gc(_)
+            | Self::Nobody => true,
         }
     }
 

@@ -121,7 +121,11 @@ impl LocalRecord {
 
 /// Encodes a key's versions and version vector (`version_set`) as its record, and returns that as its new
 /// state.
-pub(crate) fn encode_record(key: &RecordKey, version_set: VersionSet, suspect: bool) -> LocalRecord {
+pub(crate) fn encode_record(
+    key: &RecordKey,
+    version_set: VersionSet,
+    suspect: bool,
+) -> LocalRecord {
     encode_with_vote(key, version_set, suspect, None)
 }
 

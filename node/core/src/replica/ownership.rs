@@ -12,9 +12,9 @@ use quorate_wire::QuarantineReason;
 
 use super::{
     Replica,
-    local_record::LocalRecord,
     hint_index::sync_marker,
     job::{ActiveKey, Caller, Job, Rejection},
+    local_record::LocalRecord,
     location::Location,
 };
 use crate::{
@@ -42,7 +42,9 @@ impl Replica {
             .take_while(|(location, _)| location.key.token <= *tokens.end())
             .filter(|(location, _)| !location.is_hint());
         own.any(|(_, entry)| {
-            let removes = |(_, job): &(_, Job)| matches!(job, Job::DeleteIfUnchanged(..) | Job::Quarantine(..));
+            let removes = |(_, job): &(_, Job)| {
+                matches!(job, Job::DeleteIfUnchanged(..) | Job::Quarantine(..))
+            };
             let mut writes = entry.writes.iter();
             entry.queue.iter().any(removes)
                 || writes.any(|write| matches!(write.state, LocalRecord::Absent))

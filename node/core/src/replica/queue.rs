@@ -11,7 +11,7 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
-    job::{ActiveKey, Caller, JobResult, Job, OpHandle},
+    job::{ActiveKey, Caller, Job, JobResult, OpHandle},
     location::Location,
 };
 use crate::model::limits::Limits;
@@ -35,11 +35,14 @@ impl Replica {
             entry.is_reading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
         match self.queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
-            Some(limit) if entry.is_reading => self.reject_at_limit(caller, location.clone(), limit),
+            Some(limit) if entry.is_reading => {
+                self.reject_at_limit(caller, location.clone(), limit)
+            }
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
                 let result = JobResult::Read(entry.durable.clone());
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
             }
             // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
             _ => return self.run_jobs(io_ids, location, entry, Some((caller, job))),

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    local_record::{LocalRecord, StoredRecord},
     job::FetchOptions,
+    local_record::{LocalRecord, StoredRecord},
 };
 use crate::{
     message::{Message, ReplicaState, RpcId, fetch::FetchReply},
@@ -26,7 +26,8 @@ impl Replica {
     /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
     pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
-        (stored.record.version_set.recent_op_count() >= CACHED_HASH_OPS_MIN).then(|| Arc::clone(stored))
+        (stored.record.version_set.recent_op_count() >= CACHED_HASH_OPS_MIN)
+            .then(|| Arc::clone(stored))
     }
 
     /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
@@ -38,7 +39,10 @@ impl Replica {
         id: RpcId,
         key: &RecordKey,
         local: &LocalRecord,
-        FetchOptions { digest_threshold, cached_hash }: FetchOptions,
+        FetchOptions {
+            digest_threshold,
+            cached_hash,
+        }: FetchOptions,
         accepted: bool,
     ) -> Message {
         let is_incomplete = !self.counts_for_reads;
@@ -46,8 +50,13 @@ impl Replica {
         let (state, suspect) = match local {
             LocalRecord::Absent => (ReplicaState::Absent, is_incomplete),
             LocalRecord::Unreadable => (ReplicaState::Unreadable, true),
-            LocalRecord::Present(stored) if cached_hash.is_some_and(|cached_hash| cached_hash == stored.fingerprint()) => {
-                (ReplicaState::NotModified, is_incomplete || stored.record.suspect)
+            LocalRecord::Present(stored)
+                if cached_hash.is_some_and(|cached_hash| cached_hash == stored.fingerprint()) =>
+            {
+                (
+                    ReplicaState::NotModified,
+                    is_incomplete || stored.record.suspect,
+                )
             }
             LocalRecord::Present(stored) => {
                 let suspect = is_incomplete || stored.record.suspect;

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::{local_record::StoredRecord, job::Rejection};
+use super::{job::Rejection, local_record::StoredRecord};
 use crate::{
     model::versions::VersionSet,
     storage::{
@@ -61,8 +61,8 @@ pub(super) fn check_record_size(
         let encoded = format::encode(key, &Record::of(before.clone()));
         RecordSize::of(before, encoded.len(), now_ms)
     });
-    let shows_less =
-        new.visible < old.visible && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);
+    let shows_less = new.visible < old.visible
+        && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);
     let stores_less = new.encoded < old.encoded && new.visible <= bytes_max.max(old.visible);
     if shows_less || stores_less {
         return Ok(());

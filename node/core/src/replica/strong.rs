@@ -17,14 +17,14 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     corruption::CorruptionId,
+    job::{ActiveKey, Caller, JobResult, JobWait, Merge, Rejection},
     local_record::{LocalRecord, encode_with_vote},
-    job::{ActiveKey, Caller, JobResult, Merge, Rejection, JobWait},
     location::Location,
-    paxos_jobs::{PaxosResult, Proposal, AcceptorVote},
+    paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
 };
 use crate::{
     model::versions::{
-        Actor, LeaseExhausted, HlcTimestamp, VersionSet, VersionVector,
+        Actor, HlcTimestamp, LeaseExhausted, VersionSet, VersionVector,
         strong::{Ballot, Round, apply},
     },
     storage::{
@@ -204,9 +204,14 @@ impl Replica {
                 (local.round_min, local.version_set, n)
             }
             _ => {
-                let above = local.round_min.max(proposal.highest_round.unwrap_or(local.round_min));
+                let above = local
+                    .round_min
+                    .max(proposal.highest_round.unwrap_or(local.round_min));
                 return Ok((
-                    JobResult::Strong(PaxosResult::NeedsPrepare { highest_round: above, ballot_hashes }),
+                    JobResult::Strong(PaxosResult::NeedsPrepare {
+                        highest_round: above,
+                        ballot_hashes,
+                    }),
                     JobWait::No,
                 ));
             }
@@ -218,7 +223,9 @@ impl Replica {
         );
         // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
         // is older than the operation ids that the key still remembers.
-        let has_forgotten = base.strong().is_some_and(|strong| strong.dedup_horizon_ms > 0);
+        let has_forgotten = base
+            .strong()
+            .is_some_and(|strong| strong.dedup_horizon_ms > 0);
         let is_repeated = proposal
             .commands
             .iter()
@@ -263,18 +270,26 @@ impl Replica {
             results,
             ballot_hashes,
         });
-        Ok((result, JobWait::ForVote(AcceptorVote::Accepted(ballot), changed)))
+        Ok((
+            result,
+            JobWait::ForVote(AcceptorVote::Accepted(ballot), changed),
+        ))
     }
 
     /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
     /// that it holds, and no replica is known to have promised a higher round.
-    fn may_skip_prepare(&self, local: &AcceptorRecord, epoch_min: RingEpoch, above: Option<Round>) -> bool {
+    fn may_skip_prepare(
+        &self,
+        local: &AcceptorRecord,
+        epoch_min: RingEpoch,
+        above: Option<Round>,
+    ) -> bool {
         let Some(ballot) = local.version_set.ballot() else {
             return false;
         };
         let round = ballot.round;
-        let own =
-            round.actor.uuid == self.dot_allocator.uuid() && self.dot_allocator.boot_epoch() <= round.actor.epoch;
+        let own = round.actor.uuid == self.dot_allocator.uuid()
+            && self.dot_allocator.boot_epoch() <= round.actor.epoch;
         let accepted = AcceptorState {
             promised: round,
             accepted: true,
@@ -297,7 +312,8 @@ impl Replica {
         };
         let ours = local.version_set.ballot();
         let theirs = merge.incoming.ballot();
-        let may_accept = merge.may_vote && theirs.is_some_and(|ballot| local.round_min <= ballot.round);
+        let may_accept =
+            merge.may_vote && theirs.is_some_and(|ballot| local.round_min <= ballot.round);
         let accepted = local.vote.is_some_and(|vote| vote.accepted);
         let newer = ours < theirs;
         if !newer && (ours != theirs || accepted || !may_accept) {
@@ -348,7 +364,12 @@ impl Replica {
 }
 
 /// Makes this state and this vote the key's latest record.
-fn set_vote(entry: &mut ActiveKey, location: &Location, state: VersionSet, vote: Option<AcceptorState>) {
+fn set_vote(
+    entry: &mut ActiveKey,
+    location: &Location,
+    state: VersionSet,
+    vote: Option<AcceptorState>,
+) {
     if let LocalRecord::Present(before) = &entry.latest
         && !before.record.suspect
     {

@@ -48,7 +48,11 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
             mode: Some(mode),
             ..BucketOptions::default()
         };
-        fixture.request(BucketChange::Create(options).for_bucket(bucket(mode)).with_timeout(0));
+        fixture.request(
+            BucketChange::Create(options)
+                .for_bucket(bucket(mode))
+                .with_timeout(0),
+        );
         fixture.advance_ms(1_000);
         for _ in 0..2 {
             let request = write(&mut fixture, mode, "sample");

@@ -11,12 +11,12 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    local_record::LocalRecord,
-    job::{ActiveKey, Callers, JobResult, RecordChange, RecordWrite, WritePurpose, WriteInFlight},
-    location::Location,
     io_batch_state::WriteKind,
+    job::{ActiveKey, Callers, JobResult, RecordChange, RecordWrite, WriteInFlight, WritePurpose},
+    local_record::LocalRecord,
+    location::Location,
 };
-use crate::storage::{BucketId, RecordKey, IoId, Write, chunks};
+use crate::storage::{BucketId, IoId, RecordKey, Write, chunks};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
@@ -132,7 +132,9 @@ impl Replica {
 
     /// Counts the derived rows in the store command `io_id` towards the limit of the store's queue.
     pub(crate) fn count_derived_bytes(&mut self, io_id: IoId, bytes: usize) {
-        if let Some(WritePurpose::Records { derived_bytes, .. }) = self.pending_writes.get_mut(&io_id) {
+        if let Some(WritePurpose::Records { derived_bytes, .. }) =
+            self.pending_writes.get_mut(&io_id)
+        {
             *derived_bytes += bytes;
             self.pending_write_bytes += bytes;
         }
@@ -157,7 +159,8 @@ impl Replica {
             });
             for (caller, voted) in write.callers {
                 let result = voted.map_or(JobResult::Stored { durable }, JobResult::voted);
-                self.job_results.push_back((caller, location.clone(), result));
+                self.job_results
+                    .push_back((caller, location.clone(), result));
             }
             self.resume_queued_jobs(io_ids, location, entry);
         }
@@ -189,7 +192,10 @@ impl Replica {
     /// Stops counting a write that the store has completed or refused, and returns what it was for.
     fn release_write(&mut self, io_id: IoId) -> WritePurpose {
         // The head of a feed's log and the build of an index rely on the order across keys.
-        assert!(self.last_completed_write < io_id, "writes complete in order");
+        assert!(
+            self.last_completed_write < io_id,
+            "writes complete in order"
+        );
         self.last_completed_write = io_id;
         let work = self
             .pending_writes
@@ -207,8 +213,9 @@ impl Replica {
             self.pending_write_bytes -= bytes;
             self.hints.release_bytes_in_flight(location, *bytes);
             if !location.is_hint()
-                && let Entry::Occupied(mut count) =
-                    self.writes_per_leaf.entry(self.depth.leaf_of(location.key.token))
+                && let Entry::Occupied(mut count) = self
+                    .writes_per_leaf
+                    .entry(self.depth.leaf_of(location.key.token))
             {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
@@ -230,10 +237,7 @@ impl Replica {
             .remove(location)
             .expect("a key is active until its writes end");
         let write = entry.writes.remove(0);
-        assert_eq!(
-            write.io_id, io_id,
-            "the writes of a key complete in order"
-        );
+        assert_eq!(write.io_id, io_id, "the writes of a key complete in order");
         (entry, write)
     }
 }

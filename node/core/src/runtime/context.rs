@@ -26,7 +26,7 @@ use crate::{
         notice::Notice,
         outbox::Outbox,
     },
-    message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::RingMessage},
+    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring::RingMessage},
     model::{
         format_gate::ERROR_CAUSES,
         gc_epoch::GcEpoch,
@@ -34,11 +34,11 @@ use crate::{
         quorum::Nodes,
         versions::{HlcTimestamp, VersionSet, strong::Round},
     },
-    replica::{Caller, LocalRecord, Job, Location, OpHandle, Rejection, Replica, StoredRecord},
+    replica::{Caller, Job, LocalRecord, Location, OpHandle, Rejection, Replica, StoredRecord},
     runtime::{
         governor::{Governor, RequestKind},
-        read_repair::ReadRepairs,
         operation_step::{Flow, Input, OpTags},
+        read_repair::ReadRepairs,
         wake_permits::WakePermits,
     },
     storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::lifecycle::Lifecycle},
@@ -242,7 +242,8 @@ impl Cx<'_> {
                 {
                     self.governor
                         .record_latency(kind, self.now.mono.since(since));
-                } else if let (RequestUrgency::Background, Response::Got(got)) = (urgency, &mut response)
+                } else if let (RequestUrgency::Background, Response::Got(got)) =
+                    (urgency, &mut response)
                 {
                     got.background_share = Some(self.governor.grant_share_to_peer());
                 }
@@ -256,8 +257,11 @@ impl Cx<'_> {
                 {
                     compat::downgrade(error);
                 }
-                self.out
-                    .send(node, TrafficClass::Data, Message::Forwarded { id: rpc, response });
+                self.out.send(
+                    node,
+                    TrafficClass::Data,
+                    Message::Forwarded { id: rpc, response },
+                );
             }
             Origin::Query {
                 query,
@@ -362,7 +366,11 @@ impl Cx<'_> {
     pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
-        self.submit_for(Caller::Nobody, key, Job::DeleteIndexEntry(entry, indexes.into()));
+        self.submit_for(
+            Caller::Nobody,
+            key,
+            Job::DeleteIndexEntry(entry, indexes.into()),
+        );
     }
 
     /// Whether copies on this node may count towards a quorum.

@@ -26,7 +26,7 @@ use crate::{
     effect::outbox::{Continuation, ScanPurpose},
     replica::{RecordChange, RecordWrite},
     runtime::context::Cx,
-    storage::{ScanBounds, Command, ScanResult, Table, IoId, Write, gap::RecordLoss},
+    storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, gap::RecordLoss},
 };
 
 /// How long maintenance waits if it cannot go on, because of a full disk or of damage.
@@ -52,7 +52,12 @@ pub(crate) trait DerivedTable: fmt::Debug {
 
     /// Takes one step of background work, such as a build or a trim. `busy` is the time since the last
     /// [`Trigger::Due`], by which a table paces itself.
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep;
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        busy: Duration,
+    ) -> MaintenanceStep;
 }
 
 /// Why [`DerivedTable::maintain`] is called.
@@ -110,7 +115,10 @@ pub(crate) struct MaintenanceSchedule(LiteMap<usize, MaintenanceTask>);
 impl MaintenanceSchedule {
     /// When [`DerivedTables::on_timeout`] should be called next.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let waiting = self.0.values().filter(|task| task.awaits == WaitingFor::Time);
+        let waiting = self
+            .0
+            .values()
+            .filter(|task| task.awaits == WaitingFor::Time);
         waiting.map(|task| task.due).min()
     }
 

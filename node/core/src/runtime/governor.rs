@@ -191,9 +191,16 @@ impl Governor {
         };
         let mut any = false;
         for latency in &mut self.latencies {
-            any |= latency.close_window(self.windows_since_job > COOLDOWN_WINDOWS, self.round_trip_max * REQUEST_ROUND_TRIPS);
+            any |= latency.close_window(
+                self.windows_since_job > COOLDOWN_WINDOWS,
+                self.round_trip_max * REQUEST_ROUND_TRIPS,
+            );
         }
-        self.idle_windows = if any { 0 } else { self.idle_windows.saturating_add(1) };
+        self.idle_windows = if any {
+            0
+        } else {
+            self.idle_windows.saturating_add(1)
+        };
         let is_busy = max < 4 * in_flight;
         if !is_busy && self.idle_windows >= IDLE_WINDOWS {
             self.share = SHARE_ALL;
@@ -256,13 +263,16 @@ impl Governor {
         }
         // The pauses for measurements must not come out of the share. They begin a window early, and may
         // end a window late.
-        let period = cost * SHARE_ALL / share * (CYCLE_WINDOWS - PAUSED_WINDOWS - 2) / CYCLE_WINDOWS;
+        let period =
+            cost * SHARE_ALL / share * (CYCLE_WINDOWS - PAUSED_WINDOWS - 2) / CYCLE_WINDOWS;
         self.next_transfer_at = self.next_transfer_at.max(step.started_at) + period;
         if self.next_transfer_at <= now {
             // The job gets less than its share as it is.
             return Duration::ZERO;
         }
-        self.next_transfer_at.since(now).max(self.measurement_pause())
+        self.next_transfer_at
+            .since(now)
+            .max(self.measurement_pause())
     }
 
     fn count_step(&mut self, work: BackgroundJob, step: Duration) {
@@ -307,7 +317,10 @@ mod tests {
             share: SHARE_MIN,
             ..Governor::default()
         };
-        governor.transfer_share = TransferShare { timestamp: 1, percent };
+        governor.transfer_share = TransferShare {
+            timestamp: 1,
+            percent,
+        };
         let mut started_at = after(0);
         for now in (0..60_000).map(after) {
             governor.tick(now, 100, 100);

@@ -19,7 +19,9 @@ use quorate_ring::NodeId;
 
 pub(crate) use super::{
     context::Operation,
-    operation_step::{ExclusiveRole, Flow, Input, Reply, ReplyBody, GcSlots, OpTags, cancelled_error},
+    operation_step::{
+        ExclusiveRole, Flow, GcSlots, Input, OpTags, Reply, ReplyBody, cancelled_error,
+    },
 };
 use crate::{
     effect::{api::RequestId, notice::Notice},

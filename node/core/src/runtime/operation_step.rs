@@ -51,7 +51,11 @@ impl Input {
                 (!is_syncing).then_some((me, CallKind::Disk))
             }
             Self::Notice(Notice::Repaired(repaired)) => Some((repaired.replica, CallKind::Write)),
-            Self::Notice(_) | Self::Timeout | Self::Cancel | Self::ConfigChanged | Self::GcEpochRaised => None,
+            Self::Notice(_)
+            | Self::Timeout
+            | Self::Cancel
+            | Self::ConfigChanged
+            | Self::GcEpochRaised => None,
         }
     }
 }

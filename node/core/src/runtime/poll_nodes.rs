@@ -13,8 +13,8 @@ use crate::{
     message::call::Call,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
+        scatter_gather::Gather,
     },
 };
 
@@ -57,7 +57,8 @@ impl<C: Call> Operation for PollNodesOp<C> {
                 return self.wait();
             }
         }
-        if cx.now.mono < self.deadline && self.responses.pending().any(|node| cx.cluster.is_up(node))
+        if cx.now.mono < self.deadline
+            && self.responses.pending().any(|node| cx.cluster.is_up(node))
         {
             return self.wait();
         }

@@ -67,7 +67,11 @@ impl ProgressMeter {
     }
 
     pub(crate) fn progress(&self, now: Instant) -> JobProgress {
-        let Self { latest, rate_start: base, .. } = self;
+        let Self {
+            latest,
+            rate_start: base,
+            ..
+        } = self;
         let ms = now.since(base.at).as_millis();
         let rate = (u128::from(latest.bytes - base.bytes) * 1_000).checked_div(ms);
         let covered = u128::from(latest.millionths.saturating_sub(base.millionths));

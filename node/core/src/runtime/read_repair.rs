@@ -19,7 +19,7 @@ use crate::{
         notice::{Notice, RepairFailure, RepairOutcome},
         outbox::Outbox,
     },
-    message::{TrafficClass, RpcId, WriteAck},
+    message::{RpcId, TrafficClass, WriteAck},
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::OpHandle,
     storage::{
@@ -214,7 +214,9 @@ impl ReadRepairs {
 
     /// Fails the repairs that got no answer in time.
     pub(crate) fn expire(&mut self, out: &mut Outbox, now: Instant) {
-        let stale = self.running.extract_if(.., |_, repair| repair.expires_at <= now);
+        let stale = self
+            .running
+            .extract_if(.., |_, repair| repair.expires_at <= now);
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));

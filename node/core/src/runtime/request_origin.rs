@@ -46,7 +46,12 @@ pub(crate) struct OpenRequests {
 
 impl OpenRequests {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
-    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, urgency: RequestUrgency) -> Origin {
+    pub(crate) const fn begin(
+        &mut self,
+        id: RequestId,
+        bytes: usize,
+        urgency: RequestUrgency,
+    ) -> Origin {
         *self.counter_mut(urgency) += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, urgency }

@@ -16,8 +16,8 @@ use quorate_ring::NodeId;
 
 use super::{
     context::Cx,
-    resend::ResendTimer,
     operation_step::{Flow, Reply, ReplyBody},
+    resend::ResendTimer,
 };
 use crate::{
     message::{RpcId, call::Call},

@@ -28,7 +28,8 @@ pub(crate) struct WakePermits {
 impl WakePermits {
     /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
     pub(crate) fn acquire(&mut self, handle: OpHandle, now: Instant, max: usize) -> bool {
-        if self.holders.contains_key(&handle) || self.queued.is_empty() && self.holders.len() < max {
+        if self.holders.contains_key(&handle) || self.queued.is_empty() && self.holders.len() < max
+        {
             self.holders.entry(handle).or_insert(now);
             return true;
         }

@@ -21,14 +21,15 @@ use crate::{
     serve::{
         admin::{explain::ExplainOp, maintenance, status},
         feed::{page::FeedOp, wait::WaitOp},
-        get, write_batch,
+        get,
         put::{
             self, Coordinator, CoordinatorRole,
             forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
         },
         range::{listing::ListingOp, query::QueryOp},
         strong,
-        validate::{WriteSource, EventualWrite, ValidWrite, invalid, resolve_key, validate},
+        validate::{EventualWrite, ValidWrite, WriteSource, invalid, resolve_key, validate},
+        write_batch,
     },
 };
 
@@ -160,35 +161,37 @@ pub(crate) fn dispatch_request(
         }
         Request::Keys(request) => {
             let handle = cx.out.new_handle();
-            let op = in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
-                ListingOp::start(
-                    cx,
-                    handle,
-                    origin,
-                    KeysRequest {
-                        bucket,
-                        ..request.clone()
-                    },
-                )
-            })?;
+            let op =
+                in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                    ListingOp::start(
+                        cx,
+                        handle,
+                        origin,
+                        KeysRequest {
+                            bucket,
+                            ..request.clone()
+                        },
+                    )
+                })?;
             operations.register(handle, op);
             Ok(())
         }
         Request::Query(request) => {
             let handle = cx.out.new_handle();
             let deadline = cx.cluster.deadline(request.timeout_ms);
-            let op = in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
-                QueryOp::start(
-                    cx,
-                    handle,
-                    origin,
-                    &QueryRequest {
-                        bucket,
-                        ..request.clone()
-                    },
-                    deadline,
-                )
-            })?;
+            let op =
+                in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                    QueryOp::start(
+                        cx,
+                        handle,
+                        origin,
+                        &QueryRequest {
+                            bucket,
+                            ..request.clone()
+                        },
+                        deadline,
+                    )
+                })?;
             operations.register(handle, op);
             Ok(())
         }

@@ -19,10 +19,10 @@
 //! | `names.rs` | the names that one round of a page reads, and how far that takes each log |
 //! | `wait.rs` | waits for a key or a range of items, on any bucket, without a log |
 
+mod changed_keys;
 pub(crate) mod cursor;
 pub(crate) mod log;
 pub(crate) mod log_page;
-mod changed_keys;
 pub(crate) mod page;
 pub(crate) mod wait;
 pub(crate) mod watchers;

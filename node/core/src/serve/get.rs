@@ -19,7 +19,7 @@ use crate::{
     },
     runtime::context::{Cx, Origin},
     serve::{
-        get::quorum_read::{ReadRequester, ReadOp, ReadRules},
+        get::quorum_read::{ReadOp, ReadRequester, ReadRules},
         strong,
         validate::{quorum_options_error, resolve_key, session_vector},
     },

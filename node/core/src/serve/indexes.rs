@@ -26,7 +26,7 @@ use crate::{
     cluster::Cluster,
     effect::event::Event,
     model::key::{prefix_upper_bound, successor},
-    replica::{Caller, LocalRecord, Job, RecordWrite},
+    replica::{Caller, Job, LocalRecord, RecordWrite},
     runtime::{
         context::Cx,
         derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
@@ -34,7 +34,7 @@ use crate::{
         progress_meter::{ProgressMeter, millionths_below},
     },
     storage::{
-        ScanBounds, BucketId, RecordKey, Table, Write,
+        BucketId, RecordKey, ScanBounds, Table, Write,
         gap::RecordLoss,
         index::{self, BuildCursor},
         scan::token_of,
@@ -141,7 +141,12 @@ impl DerivedTable for Indexes {
         })
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        busy: Duration,
+    ) -> MaintenanceStep {
         match trigger {
             Trigger::Due => self.next_step(cx),
             Trigger::Scanned {
@@ -186,7 +191,9 @@ impl Indexes {
     /// Returns the indexes that this node has not built, with its progress.
     pub(crate) fn builds_in_progress(&self, cluster: &Cluster) -> Vec<IndexBuild> {
         let progress = |index: &IndexInfo| match &self.step {
-            Some(IndexTask::Scan(build, _) | IndexTask::Finish(build)) if build.indexes.contains(index) => {
+            Some(IndexTask::Scan(build, _) | IndexTask::Finish(build))
+                if build.indexes.contains(index) =>
+            {
                 build.meter.progress(cluster.now.mono)
             }
             Some(_) | None => JobProgress::default(),
@@ -269,7 +276,9 @@ impl Indexes {
 
     /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
     fn finish_build(&mut self, cx: &mut Cx<'_>) {
-        let Some(IndexTask::Finish(build)) = self.step.take_if(|step| matches!(step, IndexTask::Finish(_)))
+        let Some(IndexTask::Finish(build)) = self
+            .step
+            .take_if(|step| matches!(step, IndexTask::Finish(_)))
         else {
             return;
         };
@@ -297,7 +306,9 @@ impl Indexes {
     ) -> MaintenanceStep {
         let (writes, step) = match self.step.clone() {
             Some(IndexTask::Scan(build, from)) => match self.index_records(cx, build, page, more) {
-                (_, IndexTask::Scan(_, next)) if next == from => return MaintenanceStep::Wait(BACKOFF),
+                (_, IndexTask::Scan(_, next)) if next == from => {
+                    return MaintenanceStep::Wait(BACKOFF);
+                }
                 (mut writes, step) => {
                     if let IndexTask::Scan(build, next) = &step {
                         writes.push(index::store_built_indexes(
@@ -370,7 +381,12 @@ fn has_gap(cx: &Cx<'_>, bucket: BucketId) -> bool {
 }
 
 fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
-    ScanBounds::new(from, Bytes::new(), 2 * cx.limits.keys_per_slice(), PAGE_BYTES)
+    ScanBounds::new(
+        from,
+        Bytes::new(),
+        2 * cx.limits.keys_per_slice(),
+        PAGE_BYTES,
+    )
 }
 
 /// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.

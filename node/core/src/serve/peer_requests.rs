@@ -12,9 +12,9 @@ use crate::{
         event::Event,
         notice::{MissingBase, Notice},
     },
-    message::{TrafficClass, Message, RpcId, WriteAck, fetch::Fetch},
+    message::{Message, RpcId, TrafficClass, WriteAck, fetch::Fetch},
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, LocalRecord, Job, Merge, FetchOptions, OpHandle, Rejection},
+    replica::{Caller, FetchOptions, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
     runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
 };
@@ -25,7 +25,11 @@ pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
     };
-    cx.submit_for(Caller::PeerRead(from, id, omissions), &request.key, Job::Read);
+    cx.submit_for(
+        Caller::PeerRead(from, id, omissions),
+        &request.key,
+        Job::Read,
+    );
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -45,8 +49,11 @@ pub(crate) fn merge_from_peer(
         Err(_) => {
             cx.out.event(Event::CorruptMessage { from });
             let verdict = WriteAck::Failed("the record was corrupt on arrival".to_owned());
-            cx.out
-                .send(from, TrafficClass::Data, Message::Replicated { id, verdict });
+            cx.out.send(
+                from,
+                TrafficClass::Data,
+                Message::Replicated { id, verdict },
+            );
         }
     }
 }
@@ -89,7 +96,10 @@ pub(crate) fn send_write_verdict(
             }
             verdict_message(id, WriteAck::Failed(rejection.name()))
         }
-        JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => return,
+        JobResult::Read(_)
+        | JobResult::Coordinated { .. }
+        | JobResult::GcStarted(_)
+        | JobResult::Strong(_) => return,
     };
     cx.out.send(node, TrafficClass::Data, message);
 }

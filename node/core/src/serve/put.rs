@@ -42,10 +42,10 @@ pub(crate) use self::{
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{JobResult, LocalRecord, Job, Rejection},
+    replica::{Job, JobResult, LocalRecord, Rejection},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Operations, GcSlots, OpTags},
+        operation::{Flow, GcSlots, Input, OpTags, Operation, Operations},
     },
 };
 
@@ -137,12 +137,21 @@ impl WriteOp {
                     return self.reply_if_quorum_met(cx);
                 }
                 // The local disk has rejected the record, but W other nodes may still store it.
-                JobResult::Rejected(Rejection::Limit(limit)) => cx.out.event(Event::Rejected { limit }),
-                JobResult::Read(LocalRecord::Present(latest)) if applied.is_included_in(&latest) => {
+                JobResult::Rejected(Rejection::Limit(limit)) => {
+                    cx.out.event(Event::Rejected { limit })
+                }
+                JobResult::Read(LocalRecord::Present(latest))
+                    if applied.is_included_in(&latest) =>
+                {
                     replication.resend_newer_record(cx, &latest.bytes);
                 }
-                JobResult::Coordinated { .. } => unreachable!("a write creates at most one version"),
-                JobResult::Read(_) | JobResult::Rejected(_) | JobResult::GcStarted(_) | JobResult::Strong(_) => {}
+                JobResult::Coordinated { .. } => {
+                    unreachable!("a write creates at most one version")
+                }
+                JobResult::Read(_)
+                | JobResult::Rejected(_)
+                | JobResult::GcStarted(_)
+                | JobResult::Strong(_) => {}
             },
             (WritePhase::Replicating(replication, applied), Notice::MissingBase(missing)) => {
                 let newer = missing
@@ -166,7 +175,8 @@ impl WriteOp {
             changes,
         } = done
         {
-            let applied = AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
+            let applied =
+                AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
             self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
         } else if let JobResult::Rejected(rejection) = done {
             let next = apply::on_rejected(cx, &mut self.coordinator, &rejection);

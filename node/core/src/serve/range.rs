@@ -26,7 +26,7 @@ pub(crate) mod cursor;
 pub(crate) mod kinds;
 pub(crate) mod listing;
 pub(crate) mod merge;
-mod query_plan;
 pub(crate) mod query;
+mod query_plan;
 mod read;
 pub(crate) mod server;

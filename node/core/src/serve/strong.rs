@@ -25,11 +25,11 @@
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
 //! | `serve/strong/recover.rs` | replaces a damaged record |
 
-pub(crate) mod start;
+pub(crate) mod acceptor;
 pub(crate) mod propose;
 pub(crate) mod read;
 pub(crate) mod recover;
-pub(crate) mod acceptor;
+pub(crate) mod start;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -37,7 +37,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, UpdateKind, WriteRequest};
 
 use crate::{
     cluster::{buckets::Bucket, owners::SiteScope},
-    effect::event::{PaxosStep, Event},
+    effect::event::{Event, PaxosStep},
     message::{Principal, Role},
     model::{
         quorum::{Quorum, SloppyFallbacks, Threshold},

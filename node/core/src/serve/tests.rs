@@ -5,14 +5,14 @@
     reason = "a test looks for one kind of message"
 )]
 
-mod slow_requests;
+mod admin_requests;
 mod documents;
 mod feeds;
-mod admin_requests;
-mod range_reads;
 mod queries;
+mod range_reads;
 mod reads;
 mod size_limits;
+mod slow_requests;
 mod strong;
 mod writes;
 
@@ -44,7 +44,11 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent(|message| match message {
         Message::Fetch {
             id,
-            request: Fetch { digest_threshold: full_max, .. },
+            request:
+                Fetch {
+                    digest_threshold: full_max,
+                    ..
+                },
             ..
         } if *full_max != Some(0) => Some(*id),
         _ => None,
@@ -307,7 +311,10 @@ fn write_to_corrupt_record_is_forwarded() {
     let key = fixture.key(true);
     fixture.store_raw(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
-    assert!(take_forwards(&mut fixture).is_empty(), "a quorum may replace it");
+    assert!(
+        take_forwards(&mut fixture).is_empty(),
+        "a quorum may replace it"
+    );
     fixture.advance_ms(2_000);
     let forwarded = take_forwards(&mut fixture);
     let (to, (id, write)) = &forwarded[0];

@@ -25,7 +25,7 @@ use crate::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, WriteEffect, Protocol, TtlStart},
+            mode::{self, Protocol, TtlStart, WriteEffect},
             strong::{self, apply},
         },
     },
@@ -136,7 +136,8 @@ pub(crate) fn validate(
             return Err(invalid("a set member cannot have a value"));
         }
     }
-    if request.content_type.is_some() && (request.update != UpdateKind::Set || request.value.is_none())
+    if request.content_type.is_some()
+        && (request.update != UpdateKind::Set || request.value.is_none())
     {
         return Err(invalid("only a put can have a content type"));
     }
@@ -162,8 +163,9 @@ pub(crate) fn validate(
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id must be 16 bytes long"))?;
     let context = match &request.context {
-        Some(sealed) => decode_context(cx, &record_key, sealed)
-            .map_err(|error| bucket_swapped_error(cx, request, &record_key, sealed).unwrap_or(error))?,
+        Some(sealed) => decode_context(cx, &record_key, sealed).map_err(|error| {
+            bucket_swapped_error(cx, request, &record_key, sealed).unwrap_or(error)
+        })?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid(
                 "a write on the condition that the key is unchanged needs a context",

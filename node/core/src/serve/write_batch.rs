@@ -17,7 +17,8 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest, Response, UpdateKind, WriteRequest,
+    BATCH_WRITES_MAX, BatchWriteOutcome, Response, UpdateKind, WriteBatchReply, WriteBatchRequest,
+    WriteRequest,
 };
 
 use self::absence_check::AbsenceCheck;
@@ -34,16 +35,16 @@ use crate::{
         quorum::{Nodes, Quorum, Threshold},
         versions::{Dot, VersionSet, counter::AckState},
     },
-    replica::{Caller, JobResult, Job, OpHandle},
+    replica::{Caller, Job, JobResult, OpHandle},
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{Flow, Input, Operation, Operations, Reply, OpTags},
+        operation::{Flow, Input, OpTags, Operation, Operations, Reply},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{
         put::READ_AGE_MAX,
-        validate::{WriteSource, EventualWrite, ValidWrite, validate},
+        validate::{EventualWrite, ValidWrite, WriteSource, validate},
     },
 };
 
@@ -211,7 +212,11 @@ pub(super) fn begin(
         stragglers_until: None,
         deadline: cx.cluster.deadline(request.timeout_ms),
     };
-    for (node, indexes) in op.entries_by_node.iter().filter(|(node, _)| **node != cx.cluster.me) {
+    for (node, indexes) in op
+        .entries_by_node
+        .iter()
+        .filter(|(node, _)| **node != cx.cluster.me)
+    {
         let keys = indexes
             .iter()
             .map(|index| op.entries[*index].write.record_key.clone())
@@ -276,7 +281,9 @@ impl WriteBatchOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let reaches = |node| cx.cluster.reaches(node);
         match self.phase {
-            BatchPhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => return self.finish(cx),
+            BatchPhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => {
+                return self.finish(cx);
+            }
             BatchPhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
                 if is_complete || self.has_waited_enough(cx, BatchEntry::has_read_quorum) {

@@ -138,9 +138,7 @@ pub fn record_writes<'a>(
 ) -> Vec<Write> {
     let earlier: SmallVec<[_; 2]> = earlier.map(listed_chunks).collect();
     let layout = new.and_then(|new| RecordLayout::of(new));
-    let chunks = layout
-        .as_ref()
-        .map_or(&[][..], |layout| &layout.chunks);
+    let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
     let lists = |chunks: &[Chunk], one: &Chunk| chunks.iter().any(|chunk| chunk.hash == one.hash);
     // Leave room for the new sum of the record's Merkle leaf, which the `anti_entropy` module adds to the
     // batch.
@@ -169,9 +167,7 @@ pub fn record_writes<'a>(
             writes.push(Write::Put { table, key, value });
         }
     }
-    let head = layout
-        .as_ref()
-        .map_or(new.len(), |layout| layout.body.end);
+    let head = layout.as_ref().map_or(new.len(), |layout| layout.body.end);
     let table = Table::Objects;
     let value = new.slice(..head);
     writes.push(Write::Put { table, key, value });
@@ -191,8 +187,7 @@ pub fn reassemble<E>(
     mut head: Bytes,
     get: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, E>,
 ) -> Result<Option<Bytes>, E> {
-    while let Some(layout) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len())
-    {
+    while let Some(layout) = RecordLayout::of(&head).filter(|parts| parts.body.end == head.len()) {
         let found = layout
             .chunks
             .iter()

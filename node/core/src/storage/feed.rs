@@ -127,7 +127,10 @@ pub(crate) fn store_trim_positions(positions: &TrimPositions) -> Write {
     let keys = positions
         .iter()
         .flat_map(|(bucket, position)| position.store_key(*bucket));
-    Write::meta(META_TRIM_POSITIONS_KEY, TRIM_POSITIONS_FORMAT.encode(|out| out.extend(keys)))
+    Write::meta(
+        META_TRIM_POSITIONS_KEY,
+        TRIM_POSITIONS_FORMAT.encode(|out| out.extend(keys)),
+    )
 }
 
 /// Reads the floors. `None` if they are damaged.

@@ -31,7 +31,7 @@ use super::chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
-        Actor, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, HlcTimestamp,
+        Actor, Delta, Dot, HlcTimestamp, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
         VersionSet, VersionVector,
         codec::{self, Malformed, Reader},
         strong::StrongState,
@@ -172,7 +172,11 @@ pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
 /// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
-    let EncodedRecord { bytes, head_bytes: head, version_ends: ends } = encode_with_base(key, record, &VersionVector::new());
+    let EncodedRecord {
+        bytes,
+        head_bytes: head,
+        version_ends: ends,
+    } = encode_with_base(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
     let mut next_chunk = head;
     for (value, end) in record.version_set.values_mut().zip(ends) {
@@ -288,13 +292,24 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
     let crc = checksum(key, &out[..head]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     let bytes = out.freeze();
-    EncodedRecord { bytes, head_bytes: head, version_ends: ends }
+    EncodedRecord {
+        bytes,
+        head_bytes: head,
+        version_ends: ends,
+    }
 }
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
 fn estimated_size(version_set: &VersionSet) -> usize {
-    let listed = |length| length + if length < SIBLING_CHUNK_BYTES_MIN { 0 } else { 16 };
+    let listed = |length| {
+        length
+            + if length < SIBLING_CHUNK_BYTES_MIN {
+                0
+            } else {
+                16
+            }
+    };
     let values: usize = version_set
         .siblings()
         .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
@@ -309,7 +324,11 @@ fn estimated_size(version_set: &VersionSet) -> usize {
         6
     };
     let (segment, tail) = version_set.recent_ops().parts();
-    let segment = if segment.is_empty() { 0 } else { segment.len() + 16 };
+    let segment = if segment.is_empty() {
+        0
+    } else {
+        segment.len() + 16
+    };
     let recent = segment + tail.len() * RECENT_OP_BYTES + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
@@ -367,7 +386,9 @@ fn read_mode(
     let mut timestamp = || Ok(HlcTimestamp::new(u64::from_le_bytes(reader.array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
-        MODE_LWW => ModeState::Lww { timestamp: timestamp()? },
+        MODE_LWW => ModeState::Lww {
+            timestamp: timestamp()?,
+        },
         MODE_STRONG => ModeState::Strong {
             round: timestamp()?,
             state: Box::new(strong::read_strong(reader, &std::mem::take(segment))?),

@@ -188,7 +188,10 @@ mod tests {
         assert_eq!(GcEpochs::from_bytes(&record).unwrap().of_slot(7).get(), 5);
         assert!(gc_epochs.raise(7, GcEpoch::new(5)));
         assert!(!gc_epochs.raise(7, GcEpoch::new(4)));
-        assert_eq!((gc_epochs.of_slot(7).get(), gc_epochs.of_slot(8).get()), (5, 0));
+        assert_eq!(
+            (gc_epochs.of_slot(7).get(), gc_epochs.of_slot(8).get()),
+            (5, 0)
+        );
     }
 
     #[test]

@@ -14,9 +14,9 @@
 //! Not decided here: whether the store lost data (the caller passes `amnesia`), and what a member
 //! does about such a directory (`incarnations`, `registration`).
 
+pub mod incarnation_table;
 mod incarnations;
 pub(crate) mod lifecycle;
-pub mod incarnation_table;
 
 use bytes::{BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
@@ -25,9 +25,9 @@ use quorate_wire::QuarantineReason;
 use crate::{
     model::versions::EPOCH_LEASE,
     storage::{
-        DATA_LOSS_KEY, Table, Write,
+        DATA_LOSS_KEY, Table, Write, merkle_format,
         metadata::{BadMetadata, MetadataFormat},
-        quarantine, merkle_format,
+        quarantine,
     },
 };
 
@@ -324,18 +324,23 @@ mod tests {
     #[test]
     fn copied_directory_causes_new_uuid_and_rebuild() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let (copy, _) =
+            for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!((copy.uuid, copy.rebuilding), (OTHER, true));
     }
 
     #[test]
     fn start_count_survives_uuid_change() {
         let (_, write) = for_startup(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) = for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let (copy, _) =
+            for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
         let renamed = stored(&[copy.with_new_uuid(UUID).to_write()]);
         let (next, _) = for_startup(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!(
-            [(copy.boot_count, copy.total_starts), (next.boot_count, next.total_starts)],
+            [
+                (copy.boot_count, copy.total_starts),
+                (next.boot_count, next.total_starts)
+            ],
             [(1, 2), (2, 3)]
         );
     }
@@ -385,7 +390,10 @@ mod tests {
         for at in 0..good.len() {
             let mut bad = good.to_vec();
             bad[at] ^= 0x10;
-            assert!(for_startup(Some(&bad), 1, ME, false, OTHER).is_err(), "byte {at}");
+            assert!(
+                for_startup(Some(&bad), 1, ME, false, OTHER).is_err(),
+                "byte {at}"
+            );
             assert!(for_startup(Some(&good[..at]), 1, ME, false, OTHER).is_err());
         }
     }

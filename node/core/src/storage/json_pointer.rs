@@ -128,7 +128,10 @@ fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
 }
 
 /// Checks the syntax of `json`, and gives each branch its child.
-fn find_children<'a>(json: &'a str, branches: &mut [PointerGroup<'a, '_>]) -> serde_json::Result<()> {
+fn find_children<'a>(
+    json: &'a str,
+    branches: &mut [PointerGroup<'a, '_>],
+) -> serde_json::Result<()> {
     let mut parser = Deserializer::from_str(json);
     if json.trim_start().starts_with(['{', '[']) {
         parser.deserialize_any(ChildFinder(branches))?;

@@ -14,7 +14,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
 
-use super::{RecordKey, MERKLE_SEAL_KEY, Table, Write};
+use super::{MERKLE_SEAL_KEY, RecordKey, Table, Write};
 
 const VERSION: u8 = 2;
 const LEAF_HASH_BYTES: usize = 9;

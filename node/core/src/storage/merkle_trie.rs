@@ -449,7 +449,10 @@ mod tests {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 trie.add(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
             }
-            eprintln!("{thousand} thousand keys: {} KiB", trie.memory_bytes() >> 10);
+            eprintln!(
+                "{thousand} thousand keys: {} KiB",
+                trie.memory_bytes() >> 10
+            );
         }
         assert!(trie.memory_bytes() < 9_000_000);
     }

@@ -45,7 +45,8 @@ impl QuarantineKey {
     #[must_use]
     pub fn store_key(&self) -> Bytes {
         let object = self.key.store_key();
-        let mut out = BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + KEY_SUFFIX_BYTES);
+        let mut out =
+            BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + KEY_SUFFIX_BYTES);
         out.put_slice(QUARANTINE_PREFIX);
         out.put_slice(&object);
         out.put_u64(self.hint_for.map_or(0, NodeId::get));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_ring::{RingDecodeError, ClusterConfig, ClusterVersion, Ring, StagedChanges};
+use quorate_ring::{ClusterConfig, ClusterVersion, Ring, RingDecodeError, StagedChanges};
 use quorate_wire::QuarantineReason;
 
 use crate::{
@@ -48,7 +48,10 @@ const RECOVERABLE_KEYS: [(&[u8], &str); 8] = [
         META_INCARNATIONS_KEY,
         "the table of peers' data directories",
     ),
-    (super::feed::META_TRIM_POSITIONS_KEY, "the start of the feed logs"),
+    (
+        super::feed::META_TRIM_POSITIONS_KEY,
+        "the start of the feed logs",
+    ),
     (super::index::META_BUILT_KEY, "the list of built indexes"),
 ];
 
@@ -101,8 +104,9 @@ impl StoredRing {
         // If this key exists, the node was still moving its records into quarantine. That holds even if
         // the key's value, the reason, is damaged.
         let quarantine = get(META_QUARANTINE_KEY)?;
-        let why =
-            |bytes| quarantine::decode_value(&bytes).map_or(QuarantineReason::LostWrites, |(why, _)| why);
+        let why = |bytes| {
+            quarantine::decode_value(&bytes).map_or(QuarantineReason::LostWrites, |(why, _)| why)
+        };
         let mut unreadable = Vec::new();
         for (key, name) in RECOVERABLE_KEYS {
             if get(key)?.is_some_and(|bytes| verify_checksum(&bytes).is_none()) {
@@ -119,7 +123,9 @@ impl StoredRing {
             config: config
                 .map(|bytes| ClusterConfig::from_bytes(&bytes))
                 .transpose()?,
-            staged: staged.map(|bytes| StagedChanges::from_bytes(&bytes)).transpose()?,
+            staged: staged
+                .map(|bytes| StagedChanges::from_bytes(&bytes))
+                .transpose()?,
             acceptor: get(META_ACCEPTOR_KEY)?,
             transfer_checkpoint: get(META_CHECKPOINT_KEY)?,
             cleanup_state: get(META_CLEANUP_KEY)?,

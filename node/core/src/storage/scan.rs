@@ -140,7 +140,8 @@ impl ScanBounds {
 
     /// True if the scan includes the bucket of this key of the `Objects` table.
     pub fn has_bucket_of(&self, object_key: &[u8]) -> bool {
-        self.only_bucket.is_none_or(|only| only == bucket_of(object_key))
+        self.only_bucket
+            .is_none_or(|only| only == bucket_of(object_key))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     commands::{CommandFn, Env, integer, is_keyword},
-    resp::{Reply, Argv, argv_bytes},
+    resp::{Argv, Reply, argv_bytes},
     value::{KeyState, Value},
 };
 
@@ -80,7 +80,9 @@ impl KeyEffect {
     pub(super) fn of_set(args: &[Bytes]) -> Self {
         match args {
             [_] => Self::Replaces,
-            [_, unit, _] if is_keyword(unit, "ex") || is_keyword(unit, "px") => Self::of_setex(&args[2..]),
+            [_, unit, _] if is_keyword(unit, "ex") || is_keyword(unit, "px") => {
+                Self::of_setex(&args[2..])
+            }
             _ => Self::NeedsValue,
         }
     }

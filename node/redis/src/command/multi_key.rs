@@ -21,7 +21,9 @@ pub enum ReplyJoin {
 pub fn join(mut replies: Vec<Reply>, joined: ReplyJoin, writes: bool) -> Reply {
     let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
     if let Some(first) = replies.iter().position(is_error) {
-        let some_changed = replies.iter().any(|r| !is_error(r) || r.is_unknown_outcome());
+        let some_changed = replies
+            .iter()
+            .any(|r| !is_error(r) || r.is_unknown_outcome());
         let error = replies.swap_remove(first);
         if let Reply::Error(error) = &error
             && writes

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 
 use super::{
-    handler::{Handler, SortedSupport, ArgSplit},
-    multi_key::ReplyJoin,
+    handler::{ArgSplit, Handler, SortedSupport},
     key_command::{KeyCommand, KeyEffect},
+    multi_key::ReplyJoin,
 };
 use crate::{
     commands::CommandFn,
@@ -198,7 +198,9 @@ impl CommandSpec {
         match self.cost {
             CostModel::Linear | CostModel::Bits => {}
             // A tiny argument can cause any amount of work, so assume the most.
-            CostModel::Offset | CostModel::Count | CostModel::Pattern => step.cost_bytes = ARGUMENT_BYTES_MAX,
+            CostModel::Offset | CostModel::Count | CostModel::Pattern => {
+                step.cost_bytes = ARGUMENT_BYTES_MAX
+            }
         }
         step
     }

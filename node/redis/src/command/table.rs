@@ -6,28 +6,27 @@ use bytes::Bytes;
 use super::{
     blocking::BlockingPop,
     handler::{
-        Handler, SortedSupport, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
-        ScriptSource, ServerCommand as Server,
         ArgSplit::{self, Each, One},
-        SubscriptionChange, Topic,
+        Handler, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
+        ScriptSource, ServerCommand as Server, SortedSupport, SubscriptionChange, Topic,
     },
+    key_command::KeyEffect::{self, Adds, Deletes, Renews, Replaces},
     multi_key::{
         ReplyJoin::{self, Array, Sum},
         SetOperation::{Difference, Intersection, Union},
     },
     spec::{
+        AccessScope::{self, Public},
         CommandSpec, CostModel,
         Flag::{
-            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, RemovesTtl, WhileSubscribed,
-            Unordered, Write,
+            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, RemovesTtl, Unordered,
+            WhileSubscribed, Write,
         },
         KeyPositions::{self, Counted},
-        AccessScope::{self, Public},
     },
-    key_command::KeyEffect::{self, Adds, Deletes, Renews, Replaces},
 };
 use crate::{
-    commands::{CommandFn, hashes, keys, lists, sets, zsets, strings},
+    commands::{CommandFn, hashes, keys, lists, sets, strings, zsets},
     resp::Reply,
 };
 
@@ -283,7 +282,12 @@ const fn row(
     }
 }
 
-const fn key(name: &'static str, arity: i32, flags: &'static [Flag], apply: CommandFn) -> CommandSpec {
+const fn key(
+    name: &'static str,
+    arity: i32,
+    flags: &'static [Flag],
+    apply: CommandFn,
+) -> CommandSpec {
     row(name, arity, flags, Handler::Key(apply, One)).keys(FIRST)
 }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    Env, CmdResult, Args, add_decimals,
+    Args, CmdResult, Env, add_decimals,
     collection::{edit, view},
-    sample, integer_at, is_keyword, parse_float, parse_integer, scan_reply, syntax_error,
+    integer_at, is_keyword, parse_float, parse_integer, sample, scan_reply, syntax_error,
 };
 use crate::{resp::Reply, value::KeyState};
 

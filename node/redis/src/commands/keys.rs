@@ -4,7 +4,7 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{Env, CmdResult, Args, integer, integer_at, is_keyword, syntax_error};
+use super::{Args, CmdResult, Env, integer, integer_at, is_keyword, syntax_error};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -38,7 +38,9 @@ impl ExpiryOption {
             ("exat", 1_000, false),
             ("pxat", 1, false),
         ];
-        let unit = units.into_iter().find(|(name, ..)| is_keyword(option, name));
+        let unit = units
+            .into_iter()
+            .find(|(name, ..)| is_keyword(option, name));
         let Some((_, factor, is_relative)) = unit.filter(|_| !self.is_given()) else {
             return Ok(false);
         };

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::{
-    Env, CmdResult, Args,
+    Args, CmdResult, Env,
     collection::{edit, view},
     index_range, integer, integer_at, is_keyword, optional_count, syntax_error,
 };

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Env, CmdResult, Args,
+    Args, CmdResult, Env,
     collection::{edit, view},
-    sample, integer_at, scan_reply, optional_count,
+    integer_at, optional_count, sample, scan_reply,
 };
 use crate::{resp::Reply, value::KeyState};
 
@@ -38,7 +38,9 @@ pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
 }
 
 pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::Set(bulk_replies(view::<Members>(entry)?.into_owned())))
+    Ok(Reply::Set(bulk_replies(
+        view::<Members>(entry)?.into_owned(),
+    )))
 }
 
 pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {

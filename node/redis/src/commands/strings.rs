@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Env, CmdResult, Args, add_decimals, index_range, integer, integer_at, is_keyword, keys::ExpiryOption,
-    parse_integer, syntax_error, wrong_type,
+    Args, CmdResult, Env, add_decimals, index_range, integer, integer_at, is_keyword,
+    keys::ExpiryOption, parse_integer, syntax_error, wrong_type,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -20,9 +20,7 @@ fn string(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
     match &entry.value {
         None => Ok(None),
         Some(Value::String(bytes)) => Ok(Some(bytes)),
-        Some(Value::Hash(_) | Value::Set(_) | Value::Zset(_) | Value::List(_)) => {
-            Err(wrong_type())
-        }
+        Some(Value::Hash(_) | Value::Set(_) | Value::Zset(_) | Value::List(_)) => Err(wrong_type()),
     }
 }
 
@@ -185,7 +183,11 @@ pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
     let start = integer_at(args, 0)?;
     let end = integer_at(args, 1)?;
     let current = string_or_empty(entry)?;
-    Ok(Reply::Bulk(current.slice(substring_range(start, end, current.len()))))
+    Ok(Reply::Bulk(current.slice(substring_range(
+        start,
+        end,
+        current.len(),
+    ))))
 }
 
 pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
@@ -293,7 +295,9 @@ pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
     let start = integer(range.0)?;
     let end = integer(range.1)?;
     if !by_bit {
-        return Ok(Reply::count(ones(&current[substring_range(start, end, current.len())])));
+        return Ok(Reply::count(ones(
+            &current[substring_range(start, end, current.len())],
+        )));
     }
     let bits = substring_range(start, end, current.len() * 8);
     let set = bits.filter(|bit| current[bit / 8] >> (7 - bit % 8) & 1 == 1);

@@ -5,9 +5,10 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    Env, CmdResult, Args,
+    Args, CmdResult, Env,
     collection::{edit, view},
-    sample, index_range, integer, integer_at, is_keyword, parse_float, scan_reply, optional_count, syntax_error,
+    index_range, integer, integer_at, is_keyword, optional_count, parse_float, sample, scan_reply,
+    syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -214,7 +215,12 @@ enum RangeBy {
 }
 
 /// Returns the indices of a range among the members in ascending order.
-fn range(all: &RankedMembers, by: RangeBy, min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
+fn range(
+    all: &RankedMembers,
+    by: RangeBy,
+    min: &Bytes,
+    max: &Bytes,
+) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         RangeBy::Rank => {
             return Ok(index_range(integer(min)?, integer(max)?, all.len()));
@@ -258,7 +264,13 @@ fn range(all: &RankedMembers, by: RangeBy, min: &Bytes, max: &Bytes) -> Result<R
 
 /// Implements `ZRANGE` and its older variants. Only `ZRANGE` itself (`is_zrange`) takes `REV`, `BYSCORE`
 /// and `BYLEX`.
-fn range_reply(entry: &KeyState, args: Args<'_>, mut by: RangeBy, mut reverse: bool, is_zrange: bool) -> CmdResult {
+fn range_reply(
+    entry: &KeyState,
+    args: Args<'_>,
+    mut by: RangeBy,
+    mut reverse: bool,
+    is_zrange: bool,
+) -> CmdResult {
     let mut with_scores = false;
     let mut limit = None;
     let mut options = args[2..].iter();
@@ -416,7 +428,10 @@ pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -
         [_, option] if is_keyword(option, "withscores") => true,
         _ => return Err(syntax_error()),
     };
-    Ok(members_reply(sample(all, integer_at(args, 0)?, env)?, with_scores))
+    Ok(members_reply(
+        sample(all, integer_at(args, 0)?, env)?,
+        with_scores,
+    ))
 }
 
 pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {

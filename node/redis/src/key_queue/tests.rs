@@ -72,7 +72,10 @@ impl FakeStrongKey {
             let parse = |value: &Bytes| String::from_utf8_lossy(value).parse::<i64>().ok();
             let stored = self.value.as_ref().map_or(Some(0), parse);
             let by = write.value.as_ref().and_then(parse);
-            let Some(sum) = stored.zip(by).and_then(|(stored, by)| stored.checked_add(by)) else {
+            let Some(sum) = stored
+                .zip(by)
+                .and_then(|(stored, by)| stored.checked_add(by))
+            else {
                 return conflict();
             };
             number = Some(sum);
@@ -115,7 +118,9 @@ fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
         let read = queue.advance(None, &mut env).request.unwrap();
-        let write = queue.advance(Some(register.respond(&read)), &mut env).request;
+        let write = queue
+            .advance(Some(register.respond(&read)), &mut env)
+            .request;
         assert!(matches!(write, Some(Request::Put(put)) if put.update == update));
         let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
         assert_eq!(queue.advance(Some(deleted), &mut env).request, Some(read));
@@ -161,7 +166,9 @@ fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
             for (_, results) in progress.done {
                 replies.extend(results.unwrap().unwrap());
             }
-            let Some(request) = progress.request else { break };
+            let Some(request) = progress.request else {
+                break;
+            };
             progress = queue.advance(Some(register.respond(&request)), &mut env);
         }
     }
@@ -468,7 +475,10 @@ fn set_with_ttl_fails_until_clock_is_synchronized() {
     while let Some(request) = progress.request {
         progress = queue.advance(Some(register.respond(&request)), &mut env);
     }
-    assert_eq!(progress.done, [(0, Ok(Some(vec![crate::clock_unsynced()])))]);
+    assert_eq!(
+        progress.done,
+        [(0, Ok(Some(vec![crate::clock_unsynced()])))]
+    );
     assert_eq!(register.value, None);
 }
 
@@ -633,9 +643,18 @@ fn last_reply(commands: &[&str]) -> Reply {
 
 #[test]
 fn past_expiry_deletes_key_before_next_command() {
-    assert_eq!(last_reply(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
-    assert_eq!(last_reply(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
-    assert_eq!(last_reply(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
+    assert_eq!(
+        last_reply(&["set k 5 pxat 1000", "incr k"]),
+        Reply::Integer(1)
+    );
+    assert_eq!(
+        last_reply(&["set k 5 pxat 1001", "incr k"]),
+        Reply::Integer(6)
+    );
+    assert_eq!(
+        last_reply(&["set k v", "getex k pxat 1", "get k"]),
+        Reply::Nil
+    );
 }
 
 #[test]

@@ -117,7 +117,11 @@ impl<R: BufRead> SnapshotReader<R> {
             return Ok(());
         };
         let input = &mut self.input;
-        let read = ValueReader { input, on_element: each }.read(kind, self.dialect);
+        let read = ValueReader {
+            input,
+            on_element: each,
+        }
+        .read(kind, self.dialect);
         read.map_err(|cause| self.input.error(cause))
     }
 

@@ -182,14 +182,13 @@ fn skipped_keys_are_reported_with_reason() {
                 .extend(["fields:small", "fields:large"].map(|key| (key, SkipReason::FieldExpiry)));
         }
         if snapshot == REDIS_8 {
-            skipped.extend([("vectors", SkipReason::Module), ("array", SkipReason::Array)]);
+            skipped.extend([
+                ("vectors", SkipReason::Module),
+                ("array", SkipReason::Array),
+            ]);
         }
         let found = convert(snapshot, PLAIN).unwrap();
-        assert!(
-            skipped
-                .iter()
-                .all(|(key, _)| found.get(key, "").is_none())
-        );
+        assert!(skipped.iter().all(|(key, _)| found.get(key, "").is_none()));
         let skipped = skipped.into_iter().map(|(key, why)| (bytes(key), why));
         assert_eq!(found.skipped, skipped.collect());
         let library = (snapshot != REDIS_6).then(|| SnapshotEntry::Functions(bytes("tools")));
@@ -232,7 +231,10 @@ fn value_is_skipped_only_above_bucket_size_limit() {
             )
             .unwrap();
             assert_eq!(found.get(key, "").is_some(), fits, "{key}");
-            assert_eq!(found.skip_reason(key), (!fits).then_some(SkipReason::TooLarge));
+            assert_eq!(
+                found.skip_reason(key),
+                (!fits).then_some(SkipReason::TooLarge)
+            );
         }
     }
 }
@@ -258,7 +260,10 @@ fn sorted_bucket_gets_one_item_per_field_with_expiry() {
         }
         assert_eq!(found.skip_reason("set:large"), Some(SkipReason::TooLarge));
         assert_eq!(found.skip_reason("list"), Some(SkipReason::ListOrZset));
-        assert_eq!(found.skip_reason("zset:small"), Some(SkipReason::ListOrZset));
+        assert_eq!(
+            found.skip_reason("zset:small"),
+            Some(SkipReason::ListOrZset)
+        );
     }
 }
 
@@ -277,7 +282,10 @@ fn expired_hash_fields_are_dropped() {
             found.get("fields:small", ""),
             Some((hash("stays", "1"), None))
         );
-        assert_eq!(found.skip_reason("fields:large"), Some(SkipReason::FieldExpiry));
+        assert_eq!(
+            found.skip_reason("fields:large"),
+            Some(SkipReason::FieldExpiry)
+        );
     }
 }
 

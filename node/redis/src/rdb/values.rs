@@ -133,7 +133,11 @@ impl<R: BufRead> ValueReader<'_, R> {
     fn scored_member(&mut self) -> Result<(), RdbError> {
         let member = self.input.string()?;
         let score = f64::from_le_bytes(self.input.array()?);
-        self.emit(member.map(|member| zset_member(member, score)).transpose()?);
+        self.emit(
+            member
+                .map(|member| zset_member(member, score))
+                .transpose()?,
+        );
         Ok(())
     }
 

@@ -93,9 +93,10 @@ impl Reply {
             Self::Array(all) | Self::Set(all) | Self::Push(all) => {
                 all.iter().map(Self::memory_bytes).sum()
             }
-            Self::Map(all) | Self::Pairs(all) => {
-                all.iter().map(|(a, b)| a.memory_bytes() + b.memory_bytes()).sum()
-            }
+            Self::Map(all) | Self::Pairs(all) => all
+                .iter()
+                .map(|(a, b)| a.memory_bytes() + b.memory_bytes())
+                .sum(),
         };
         size_of::<Self>() + inner
     }
@@ -133,7 +134,11 @@ impl Encoder {
     pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes {
             if !self.bulk_tail.is_empty() {
-                out.put_slice(&self.bulk_tail.split_to(self.bulk_tail.len().min(CHUNK_BYTES)));
+                out.put_slice(
+                    &self
+                        .bulk_tail
+                        .split_to(self.bulk_tail.len().min(CHUNK_BYTES)),
+                );
                 if self.bulk_tail.is_empty() {
                     out.put_slice(b"\r\n");
                 }

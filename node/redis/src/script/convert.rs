@@ -64,7 +64,8 @@ impl Converter<'_> {
         }
         self.budget.charge(0, self.meter)?;
         let whole = value.as_integer().map(|whole| whole.to_string());
-        let text = whole.or_else(|| number(value).map(|number| format_double(number).to_lowercase()));
+        let text =
+            whole.or_else(|| number(value).map(|number| format_double(number).to_lowercase()));
         Ok(text.map(Bytes::from))
     }
 

@@ -37,7 +37,7 @@ struct Opcode {
 impl Opcode {
     /// `None` for an opcode that only the optimizer emits.
     fn of(code: u8) -> Option<Self> {
-        use OpcodeCost::{Constant, Variable, Interruptible};
+        use OpcodeCost::{Constant, Interruptible, Variable};
         let (cost, words, jumps) = match code {
             // Loads, upvalues, closures, logic, DUPTABLE and `...`. LOADB skips at most another LOADB.
             0 | 2..=6 | 9..=11 | 19 | 45..=48 | 50 | 54 | 63..=65 | 70 => (Constant, 1, false),
@@ -63,11 +63,7 @@ impl Opcode {
             58 => (Interruptible, 2, true),
             _ => return None,
         };
-        Some(Self {
-            cost,
-            words,
-            jumps,
-        })
+        Some(Self { cost, words, jumps })
     }
 }
 

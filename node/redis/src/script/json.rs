@@ -81,7 +81,9 @@ impl Writer<'_> {
         for byte in text {
             if !is_special(byte) {
                 self.out.push(*byte);
-            } else if let Some((letter, _)) = ESCAPES.iter().find(|(_, unescaped)| unescaped == byte) {
+            } else if let Some((letter, _)) =
+                ESCAPES.iter().find(|(_, unescaped)| unescaped == byte)
+            {
                 self.out.extend([b'\\', *letter]);
             } else {
                 self.out.extend(format!("\\u{byte:04x}").bytes());
@@ -131,8 +133,8 @@ impl Writer<'_> {
             if let Some(text) = key.as_string() {
                 self.string(&text.as_bytes())?;
             } else {
-                let key =
-                    number(&key).ok_or_else(|| encode_error("a key that is not a number or string"))?;
+                let key = number(&key)
+                    .ok_or_else(|| encode_error("a key that is not a number or string"))?;
                 self.string(format_printf_g(key, 14).as_bytes())?;
             }
             self.out.push(b':');

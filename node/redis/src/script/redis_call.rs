@@ -143,7 +143,8 @@ impl KeyAccess {
         meter.spend(cost)?;
         let reply = step.run(&mut self.state, &mut self.env);
         // `SETRANGE` and `SETBIT` make a large string from short arguments.
-        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX) {
+        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX)
+        {
             return Err(meter.out_of_memory());
         }
         Ok(reply)
@@ -177,7 +178,10 @@ impl KeyAccess {
             return Ok(());
         };
         let other = other[..other.len().min(128)].escape_ascii();
-        Err(reject_other_key(&format!("this one touched '{other}'"), meter))
+        Err(reject_other_key(
+            &format!("this one touched '{other}'"),
+            meter,
+        ))
     }
 
     fn run_keyless(&self, command: ServerCommand, args: &[Bytes]) -> Reply {

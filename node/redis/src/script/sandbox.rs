@@ -14,11 +14,10 @@ use mlua::{
 };
 
 use super::{
-    redis_call::KeyAccess,
-    interrupt_checks,
     convert::{self, Converter},
-    json,
+    interrupt_checks, json,
     limits::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
+    redis_call::KeyAccess,
 };
 use crate::{resp::Reply, value::KeyState};
 
@@ -93,10 +92,7 @@ pub(super) fn run(
         line: None,
     }));
     let returned = vm.call(bytecode, keys, args);
-    let mut run = vm
-        .running
-        .take()
-        .expect("only this function takes the run");
+    let mut run = vm.running.take().expect("only this function takes the run");
     let result = returned.and_then(|(is_ok, value)| {
         if is_ok {
             run.reply(&vm.lua, &value).map(Ok)

@@ -1,7 +1,7 @@
 //! Tests of what scripts can do. `client_libraries` has the scripts of real clients, and `hostile` the attacks.
 
-mod hostile;
 mod client_libraries;
+mod hostile;
 
 use super::*;
 

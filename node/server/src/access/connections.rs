@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     admission::{Admission, ConnectionId, PortFull},
     limits::{ConnectionLimits, Port},
-    user::{BadCredential, AuthMethod, User},
+    user::{AuthMethod, BadCredential, User},
 };
 
 /// How often a port without sockets looks for a connection whose grace has ended.
@@ -183,7 +183,11 @@ impl Connections {
     }
 
     /// Registers a new connection, for which the caller has made room.
-    pub(crate) fn admit(self: &Arc<Self>, port: Port, address: SocketAddr) -> Arc<ConnectionHandle> {
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        port: Port,
+        address: SocketAddr,
+    ) -> Arc<ConnectionHandle> {
         let mut table = self.table();
         let (id, signals) = table.admission.open(port, address.ip(), Instant::now());
         let entry = ConnectionEntry {

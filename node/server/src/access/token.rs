@@ -70,7 +70,10 @@ pub struct SigningKey {
 impl SigningKey {
     fn from_seed(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
-        Self { seed, key_pair: pair }
+        Self {
+            seed,
+            key_pair: pair,
+        }
     }
 
     /// Makes a new key. Fails if the system has no randomness.

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use tokio::net::TcpStream;
 
 /// Why a request on an [exposed](Transport::UntrustedPlaintext) connection is rejected.
-pub(crate) const TLS_REQUIRED_MESSAGE: &str = "this node accepts tokens without TLS only from loopback";
+pub(crate) const TLS_REQUIRED_MESSAGE: &str =
+    "this node accepts tokens without TLS only from loopback";
 /// What to do about [`TLS_REQUIRED_MESSAGE`].
 pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
      proxy or a service mesh protects the traffic, set plaintext = true in node.toml";
@@ -68,7 +69,11 @@ mod tests {
             ("fe80::1", false),
         ] {
             let peer = peer.parse().unwrap();
-            assert_eq!(PlaintextPolicy::FromLoopback.allows(peer), is_local, "{peer}");
+            assert_eq!(
+                PlaintextPolicy::FromLoopback.allows(peer),
+                is_local,
+                "{peer}"
+            );
             assert!(PlaintextPolicy::FromAnywhere.allows(peer));
         }
     }

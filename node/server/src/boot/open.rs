@@ -17,7 +17,7 @@ use quorate_core::{
         identity::{self, Identity, META_IDENTITY_KEY, incarnation_table::META_INCARNATIONS_KEY},
     },
 };
-use quorate_ring::{RingDecodeError, Member, NodeId, NodeUuid, Ring};
+use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
 use quorate_store::{DiskEngine, DiskOptions, Durability, Engine, EngineKind, OpenReport, Persist};
 use tokio_util::sync::CancellationToken;
 
@@ -92,7 +92,10 @@ pub(super) fn boot(
     let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
     let credentials = read_credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let KeyFile { secret, token_keys: tokens } = read_key_file(&config.tls.cluster_key)?;
+    let KeyFile {
+        secret,
+        token_keys: tokens,
+    } = read_key_file(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -108,19 +111,34 @@ pub(super) fn boot(
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, welcome) =
-        store::open(config, &joiner, &mut membership_file, store_options, before_wait)?;
+    let (mut engine, opened, welcome) = store::open(
+        config,
+        &joiner,
+        &mut membership_file,
+        store_options,
+        before_wait,
+    )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_stored_version(config, &engine)?;
     rejoin::reject_clone(&config.data_dir)?;
     rejoin::resolve_cluster_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
-    let discovered =
-        bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &membership_file, welcome)?;
+    let discovered = bootstrap::discover_cluster(
+        config,
+        &mut engine,
+        cluster,
+        &joiner,
+        &membership_file,
+        welcome,
+    )?;
     let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
     let bootstrap_info = rejoin::bootstrap_info(&config.data_dir, bootstrap_ms)?;
-    let writes = discovered.pending_writes().into_iter().chain(site).collect();
+    let writes = discovered
+        .pending_writes()
+        .into_iter()
+        .chain(site)
+        .collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !membership_file.exists() {
         membership_file.save(&joiner.seed_addresses);

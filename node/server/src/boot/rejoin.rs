@@ -30,7 +30,7 @@ use super::bootstrap::adopt_join_response;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
     dev::partition::NetworkPartition,
-    host::split_brain::{ClusterClaim, EvictionReason, BootstrapInfo},
+    host::split_brain::{BootstrapInfo, ClusterClaim, EvictionReason},
     quic::join::Joiner,
 };
 
@@ -65,7 +65,9 @@ pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeErro
 /// Fails if the data directory was once refused as a clone.
 pub(super) fn reject_clone(dir: &Path) -> Result<(), ServeError> {
     let file = dir.join(CLONE_FILE);
-    read_if_exists(&file)?.map_or(Ok(()), |reason| Err(ServeError::DuplicateNode { reason, file }))
+    read_if_exists(&file)?.map_or(Ok(()), |reason| {
+        Err(ServeError::DuplicateNode { reason, file })
+    })
 }
 
 /// Returns the directory's [`BootstrapInfo`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
@@ -117,8 +119,9 @@ pub(super) fn resolve_cluster_claim(
             seed_addresses: claim.rejoin_via.clone(),
             partition: NetworkPartition::from_config(config),
         };
-        let welcome =
-            joiner.join_with_check(true, |welcome| check_join_response(welcome, joiner.me.id, &claim))?;
+        let welcome = joiner.join_with_check(true, |welcome| {
+            check_join_response(welcome, joiner.me.id, &claim)
+        })?;
         // From here on, the second cluster can no longer be kept.
         write_toml(&file, &claim)?;
         // `Objects` comes before `Chunks`, which holds parts of its records.
@@ -140,7 +143,11 @@ pub(super) fn resolve_cluster_claim(
 }
 
 /// Checks that `welcome` can be adopted, lists this node, and does not come from the second cluster itself.
-fn check_join_response(welcome: &JoinResponse, me: NodeId, claim: &ClusterClaim) -> Result<(), String> {
+fn check_join_response(
+    welcome: &JoinResponse,
+    me: NodeId,
+    claim: &ClusterClaim,
+) -> Result<(), String> {
     let config = Ring::from_bytes(&welcome.ring)
         .and_then(|_| ClusterConfig::from_bytes(&welcome.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
@@ -170,7 +177,9 @@ fn read_if_exists(file: &Path) -> Result<Option<String>, ServeError> {
 }
 
 fn read_toml<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
-    let parsed = read_if_exists(file)?.map(|text| toml::from_str(&text)).transpose();
+    let parsed = read_if_exists(file)?
+        .map(|text| toml::from_str(&text))
+        .transpose();
     parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
 }
 
@@ -182,7 +191,12 @@ fn write_toml(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.
-fn quarantine_table(dir: &Path, engine: &mut DiskEngine, table: Table, now_ms: u64) -> Result<(), ServeError> {
+fn quarantine_table(
+    dir: &Path,
+    engine: &mut DiskEngine,
+    table: Table,
+    now_ms: u64,
+) -> Result<(), ServeError> {
     let mut bounds = ScanBounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
     loop {
         let page = engine.scan(table, &bounds);

@@ -30,15 +30,15 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     dns_cache,
-    open::{self, BootedNode},
     membership_file::MembershipFile,
+    open::{self, BootedNode},
     rejoin,
     reload::{self, Reloader},
 };
 use crate::{
     access::{Connections, Port},
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
-    dev::{partition::NetworkPartition, delay},
+    dev::{delay, partition::NetworkPartition},
     disk::{
         readers::{ReadResult, Readers},
         store_thread::{self, StoreJoinHandle, StoreThread},
@@ -53,8 +53,8 @@ use crate::{
         link::{Link, REDIALS_MAX},
         listener,
     },
-    observe::{metrics::Metrics, logging, traces},
-    os::{timer::QuicRuntime, clock::Clock, random},
+    observe::{logging, metrics::Metrics, traces},
+    os::{clock::Clock, random, timer::QuicRuntime},
     quic::{
         accept::{self, QuicAcceptor},
         clone_detection::PeerProcesses,
@@ -65,7 +65,8 @@ use crate::{
 };
 
 const LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
-const VERBOSE_LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
+const VERBOSE_LOG_FILTER: &str =
+    "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
 /// How long a graceful stop waits for requests in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
@@ -104,7 +105,11 @@ impl StopHandle {
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
-    logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
+    logging::init(if verbose {
+        VERBOSE_LOG_FILTER
+    } else {
+        LOG_FILTER
+    });
     traces::check_supported()?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
@@ -125,7 +130,11 @@ enum ProcessMode {
     Embedded,
 }
 
-fn run(config: &NodeConfig, stop: &StopHandle, process: ProcessMode) -> Result<ExitReason, ServeError> {
+fn run(
+    config: &NodeConfig,
+    stop: &StopHandle,
+    process: ProcessMode,
+) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     dns_cache::restore(&config.data_dir);
     let mut early_signals = None;
@@ -272,8 +281,12 @@ async fn run_node(
     if process == ProcessMode::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
-        memory_monitor::spawn_memory_monitor(buffers.budget.total(), pools, host.connections.clone())
-            .map_err(ServeError::Start)?;
+        memory_monitor::spawn_memory_monitor(
+            buffers.budget.total(),
+            pools,
+            host.connections.clone(),
+        )
+        .map_err(ServeError::Start)?;
         tasks.spawn(handle_stop_signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reloader {
@@ -348,7 +361,14 @@ async fn run_node(
         tracing::error!("{error}");
         return Err(error);
     }
-    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Forced }), Err)
+    evicted.map_or(
+        Ok(if is_closed {
+            reason
+        } else {
+            ExitReason::Forced
+        }),
+        Err,
+    )
 }
 
 fn build_quic_endpoint(
@@ -526,7 +546,11 @@ impl Server {
         http_tasks
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(host_status_ticker(host.clone(), self.membership_file, ended.clone()));
+        tasks.spawn(host_status_ticker(
+            host.clone(),
+            self.membership_file,
+            ended.clone(),
+        ));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
@@ -627,7 +651,11 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
     }
 }
 
-async fn host_status_ticker(host: Arc<Host>, mut membership_file: MembershipFile, ended: CancellationToken) {
+async fn host_status_ticker(
+    host: Arc<Host>,
+    mut membership_file: MembershipFile,
+    ended: CancellationToken,
+) {
     let clock = host.clock;
     while !ended.is_cancelled() {
         let host = host.clone();

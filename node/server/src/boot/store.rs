@@ -123,7 +123,12 @@ fn await_rebuild_permission(
 }
 
 /// Describes why the node does not serve, and the operator's options.
-fn unopenable_store_message(dir: &Path, reason: &str, joiner: &Joiner, blocker: &RebuildBlocker) -> String {
+fn unopenable_store_message(
+    dir: &Path,
+    reason: &str,
+    joiner: &Joiner,
+    blocker: &RebuildBlocker,
+) -> String {
     let name = &joiner.me.name;
     let file = dir.join(ABANDON_FILE);
     let file = path::absolute(&file).unwrap_or(file);

@@ -10,7 +10,7 @@ use std::{
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
-    tls::{Credentials, Role, has_private_permissions, config_without_client_auth},
+    tls::{Credentials, Role, config_without_client_auth, has_private_permissions},
     transport::EndpointKeys,
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};

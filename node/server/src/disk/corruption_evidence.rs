@@ -36,7 +36,9 @@ impl CorruptionEvidence {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name == RECORD_COUNT_FILE {
                 evidence.findings += u64::from(read_record_count(dir).max(1));
-            } else if name.starts_with(CORRUPT_FILE_PREFIX) || name.starts_with(SET_ASIDE_STORE_PREFIX) {
+            } else if name.starts_with(CORRUPT_FILE_PREFIX)
+                || name.starts_with(SET_ASIDE_STORE_PREFIX)
+            {
                 evidence.findings += 1;
             } else {
                 continue;
@@ -113,7 +115,10 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();
-        assert_eq!(CorruptionEvidence::read(dir).health_condition("n1", true), None);
+        assert_eq!(
+            CorruptionEvidence::read(dir).health_condition("n1", true),
+            None
+        );
 
         add_corrupt_records(dir, 2).unwrap();
         add_corrupt_records(dir, 3).unwrap();

@@ -20,7 +20,8 @@ pub(crate) fn is_turn_to_reopen(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
     let members = ring.members_in(&own.site);
     let turns = members.clone().count().min(TURNS_MAX) as u64;
     let place = members.take_while(|member| member.id != me).count() as u64;
-    turns == 1 || (time_ms / TURN_MS % turns == place % turns && time_ms % TURN_MS < START_WINDOW_MS)
+    turns == 1
+        || (time_ms / TURN_MS % turns == place % turns && time_ms % TURN_MS < START_WINDOW_MS)
 }
 
 #[cfg(test)]

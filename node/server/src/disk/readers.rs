@@ -162,7 +162,9 @@ impl PoolState {
         } else if self.queue.is_empty() {
             0
         } else {
-            usize::from(self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_TIME)
+            usize::from(
+                self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_TIME,
+            )
         };
         needed.saturating_sub(self.waking_threads)
     }
@@ -191,7 +193,9 @@ impl ReaderPool {
         {
             permit.send(mem::take(&mut state.finished));
         }
-        let spare = self.threads_allowed(&state).saturating_sub(state.awake_threads);
+        let spare = self
+            .threads_allowed(&state)
+            .saturating_sub(state.awake_threads);
         let count = state.extra_threads_needed().min(spare);
         state.awake_threads += count;
         state.waking_threads += count;
@@ -232,7 +236,8 @@ impl ReaderPool {
                 return;
             }
             state.waking_threads -= 1;
-            while (!state.finished.is_empty() || state.awake_threads <= self.threads_allowed(&state))
+            while (!state.finished.is_empty()
+                || state.awake_threads <= self.threads_allowed(&state))
                 && let Some(command) = state.queue.pop_front()
             {
                 let begun = Instant::now();
@@ -243,12 +248,17 @@ impl ReaderPool {
                 let (bytes, largest) = record_sizes(&completion);
                 let result = (completion, self.memory.charge(bytes));
                 state = self.state();
-                state.mean_latency = (state.mean_latency * (LATENCY_SAMPLES - 1) + took) / LATENCY_SAMPLES;
-                state.largest_record = largest.max(state.largest_record - state.largest_record / SIZE_DECAY);
+                state.mean_latency =
+                    (state.mean_latency * (LATENCY_SAMPLES - 1) + took) / LATENCY_SAMPLES;
+                state.largest_record =
+                    largest.max(state.largest_record - state.largest_record / SIZE_DECAY);
                 state.finished.push(result);
                 let continues =
                     !state.queue.is_empty() && state.awake_threads <= self.threads_allowed(&state);
-                if continues && took.max(state.mean_latency) <= SLOW_READ_TIME && state.finished.len() < GROUP_RESULTS_MAX {
+                if continues
+                    && took.max(state.mean_latency) <= SLOW_READ_TIME
+                    && state.finished.len() < GROUP_RESULTS_MAX
+                {
                     continue;
                 }
                 let group = mem::take(&mut state.finished);
@@ -302,7 +312,7 @@ mod tests {
         atomic::{AtomicUsize, Ordering},
     };
 
-    use quorate_core::storage::{Table, IoId};
+    use quorate_core::storage::{IoId, Table};
 
     use super::*;
 

@@ -15,7 +15,8 @@ use std::{
 use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
 use quorate_store::{
-    self, ScanBounds, CommitError, DiskEngine, DiskReader, Durability, Engine, StorePage, Persist, CommitWorker,
+    self, CommitError, CommitWorker, DiskEngine, DiskReader, Durability, Engine, Persist,
+    ScanBounds, StorePage,
 };
 use tokio::sync::mpsc;
 

@@ -33,6 +33,8 @@ impl Watchdog {
 
     /// True while a call hangs.
     pub(crate) fn has_hanging_call(&self) -> bool {
-        self.call_starts().iter().any(|at| at.elapsed() > HANG_TIMEOUT)
+        self.call_starts()
+            .iter()
+            .any(|at| at.elapsed() > HANG_TIMEOUT)
     }
 }

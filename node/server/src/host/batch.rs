@@ -13,7 +13,7 @@ use std::{
 use quorate_core::{
     effect::api::Moment,
     message::{
-        TrafficClass, Message, Principal,
+        Message, Principal, TrafficClass,
         batch::{self, FramePacker},
     },
 };
@@ -109,7 +109,8 @@ impl Host {
         });
         if !cancelled.is_empty() {
             self.drive_node(|inner, now| {
-                let cancel = |frame: &u64| inner.open_requests.cancel_frame(&batch.send_queue, *frame);
+                let cancel =
+                    |frame: &u64| inner.open_requests.cancel_frame(&batch.send_queue, *frame);
                 let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);

@@ -18,7 +18,10 @@ impl Host {
         let pairs = node.view().pair_reports();
         let placements = node.view().placements();
         let progress = node.view().ring_change_progress();
-        let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_transfers_left());
+        let rebuilding = (
+            node.view().is_rebuilding(),
+            node.view().rebuild_transfers_left(),
+        );
         let quarantine = node.view().quarantine_totals();
         let received_bytes = node.view().received_bytes();
         let site_lags = node.view().site_lags();
@@ -34,7 +37,9 @@ impl Host {
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
         let (hints, hint_bytes_max) = node.view().hints_by_owner();
         let name = |id| node.view().name_of(id);
-        self.metrics.hints.update_gauges(&hints, hint_bytes_max, &name);
+        self.metrics
+            .hints
+            .update_gauges(&hints, hint_bytes_max, &name);
         let findings = i64::try_from(inner.disk.evidence.findings);
         self.metrics
             .corruption_findings

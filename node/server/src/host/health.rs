@@ -91,8 +91,8 @@ impl HealthMonitor {
             inner.disk.used_bytes,
         ));
         let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
-        let lacks_space =
-            inner.node.view().is_rebuilding() && inner.disk.free_bytes.is_some_and(|free| free < needed);
+        let lacks_space = inner.node.view().is_rebuilding()
+            && inner.disk.free_bytes.is_some_and(|free| free < needed);
         all.extend(inner.disk.evidence.health_condition(name, lacks_space));
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full(name, free)));
@@ -151,9 +151,17 @@ impl HealthMonitor {
     fn front_end_conditions(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let tls = self.tls.borrow();
-        let mut all = Vec::from_iter(check_public_certificate(name, &tls.http_certificate, &self.http));
+        let mut all = Vec::from_iter(check_public_certificate(
+            name,
+            &tls.http_certificate,
+            &self.http,
+        ));
         if let Some(address) = &self.redis {
-            all.extend(check_public_certificate(name, &tls.redis_certificate, address));
+            all.extend(check_public_certificate(
+                name,
+                &tls.redis_certificate,
+                address,
+            ));
         }
         all.dedup();
         all
@@ -220,7 +228,9 @@ impl ConditionLog {
         } in conditions
         {
             let key = (*kind, *critical);
-            let recent = before.get(&key).filter(|at| at.elapsed() < LOG_REPEAT_INTERVAL);
+            let recent = before
+                .get(&key)
+                .filter(|at| at.elapsed() < LOG_REPEAT_INTERVAL);
             self.0
                 .insert(key, recent.copied().unwrap_or_else(Instant::now));
             if recent.is_some() {
@@ -257,7 +267,8 @@ mod tests {
 
     #[test]
     fn engine_size_warning_is_fjall_only_and_precedes_limit() {
-        let at = |engine, gigabytes: u64| engine_size_warning("n1", engine, gigabytes * 1_000_000_000);
+        let at =
+            |engine, gigabytes: u64| engine_size_warning("n1", engine, gigabytes * 1_000_000_000);
         assert_eq!(at(EngineKind::Fjall, 23), None);
         assert!(at(EngineKind::Fjall, 24).is_some_and(|condition| !condition.critical));
         assert_eq!(at(EngineKind::RocksDb, 1_000), None);

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::message::{TrafficClass, LoadReport, Message};
+use quorate_core::message::{LoadReport, Message, TrafficClass};
 use quorate_ring::NodeId;
 use tokio::time::sleep;
 

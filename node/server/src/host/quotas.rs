@@ -12,8 +12,8 @@ use quorate_wire::{Limit, Request, Response};
 use super::{HostState, OpenRequest, Outgoing, Recipient, scoped_request::ScopedRequest};
 use crate::{
     memory::{
-        response_sizes::BucketSlot,
         pool::{Permit, Permits},
+        response_sizes::BucketSlot,
     },
     net::buffers::overloaded,
     observe::{audit::AuditEntry, metrics::Op},

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::message::{TrafficClass, Message};
+use quorate_core::message::{Message, TrafficClass};
 use quorate_ring::NodeId;
 
 use super::Host;
@@ -60,7 +60,13 @@ impl Host {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.peer_links() {
             let max_wait = || {
-                if self.inner().node.view().unreachable_members().contains(&peer) {
+                if self
+                    .inner()
+                    .node
+                    .view()
+                    .unreachable_members()
+                    .contains(&peer)
+                {
                     return Duration::ZERO;
                 }
                 BACKPRESSURE_TIMEOUT

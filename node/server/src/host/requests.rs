@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::scoped_request::ScopedRequest;
 use crate::{
-    memory::{response_sizes::BucketSlot, pool::Permit},
+    memory::{pool::Permit, response_sizes::BucketSlot},
     net::{codec::ClientBatch, send_queue::SendQueue},
     observe::{
         audit::AuditEntry,

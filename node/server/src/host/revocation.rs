@@ -11,7 +11,7 @@ use quorate_wire::{CredentialId, CredentialUse};
 
 use super::Host;
 use crate::{
-    access::user::{BadCredential, AuthMethod, User},
+    access::user::{AuthMethod, BadCredential, User},
     net::send_queue::SendQueue,
     observe::audit,
 };
@@ -53,7 +53,9 @@ impl Host {
             AuthMethod::Token { signer } if !self.tokens.load().trusts(signer) => {
                 return Err(BadCredential::Invalid);
             }
-            AuthMethod::Token { .. } | AuthMethod::ClientCertificate => access.is_revoked(&user.principal),
+            AuthMethod::Token { .. } | AuthMethod::ClientCertificate => {
+                access.is_revoked(&user.principal)
+            }
             // A revoked user may have the name of a node.
             AuthMethod::NodeCertificate => access.rules().revoked_credentials.contains(id),
         };

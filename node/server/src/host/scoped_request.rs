@@ -26,7 +26,10 @@ impl ScopedRequest {
             Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,
         };
         let principal = principal.clone();
-        Some(Box::new(Self { principal, watched_bucket }))
+        Some(Box::new(Self {
+            principal,
+            watched_bucket,
+        }))
     }
 
     /// Removes from the answer what the user may not read.

@@ -81,7 +81,10 @@ impl ProcessIdentity {
     }
 
     fn is_cluster_young(&self, now_ms: u64) -> bool {
-        let age = self.bootstrap_info.at_ms.and_then(|at| now_ms.checked_sub(at));
+        let age = self
+            .bootstrap_info
+            .at_ms
+            .and_then(|at| now_ms.checked_sub(at));
         age.is_some_and(|age| Duration::from_millis(age) < YOUNG_CLUSTER_AGE)
     }
 
@@ -132,12 +135,15 @@ impl Host {
         let is_young = self.process.is_cluster_young(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
-        if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone) {
+        if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
+        {
             self.evict(EvictionReason::SecondCluster(ClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
-                rejoin_via: Vec::from_iter((is_initial_member && is_young).then(|| from.to_string())),
+                rejoin_via: Vec::from_iter(
+                    (is_initial_member && is_young).then(|| from.to_string()),
+                ),
             }));
         } else {
             *self.process.last_claim() = Some((Instant::now(), witness));

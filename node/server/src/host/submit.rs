@@ -141,7 +141,14 @@ impl Host {
                 inner.node.trace_next_request(parent);
             }
             audit::on_behalf_of(address, || {
-                inner.start_request(now, id, op, Recipient::Task(response_sender), &from, request);
+                inner.start_request(
+                    now,
+                    id,
+                    op,
+                    Recipient::Task(response_sender),
+                    &from,
+                    request,
+                );
             });
         });
     }

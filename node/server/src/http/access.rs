@@ -12,7 +12,7 @@ use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
-use super::{headers::SITE, error::HttpError, frontend::HttpFrontend};
+use super::{error::HttpError, frontend::HttpFrontend, headers::SITE};
 use crate::{
     access::{ConnectionHandle, user::User},
     net::address::host_of,

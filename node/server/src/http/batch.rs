@@ -27,12 +27,12 @@ use serde_json::Value;
 use super::{
     body::{detect_disconnect, receive},
     error::{HttpError, http_status, invalid},
-    url_params, unused_input,
     frontend::{HttpFrontend, HttpState},
-    write_spec::{Precondition, NodeRequest, WriteKind, WriteSpec},
+    unused_input, url_params,
+    write_spec::{NodeRequest, Precondition, WriteKind, WriteSpec},
 };
 use crate::{
-    memory::{response_sizes::response_bytes, pool::ByteLease},
+    memory::{pool::ByteLease, response_sizes::response_bytes},
     net::{buffers::shorten_response, codec::RESPONSE_POOL_PARTS},
     view::{
         data::{ReadView, WriteView},
@@ -265,7 +265,12 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     let mut waiting = FuturesOrdered::new();
     let mut results = BatchResponse {
         body: br#"{"results":["#.to_vec(),
-        lease: web.host.buffers.responses.user_share(&principal.name).charge(0),
+        lease: web
+            .host
+            .buffers
+            .responses
+            .user_share(&principal.name)
+            .charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
     let bytes_max = web.host.buffers.responses.max() / RESPONSE_POOL_PARTS;
@@ -335,20 +340,29 @@ impl io::Write for BatchResponse {
 }
 
 impl BatchResponse {
-    fn push(&mut self, web: &HttpFrontend, pending_op: &PendingOperation, response: OperationResult) {
+    fn push(
+        &mut self,
+        web: &HttpFrontend,
+        pending_op: &PendingOperation,
+        response: OperationResult,
+    ) {
         let (mut response, op_id) =
             response.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         let op_id = op_id.as_deref();
         let start = self.body.len();
         let fits = start + response_bytes(&response) <= RESPONSE_BYTES_MAX
-            && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &response, op_id)).is_ok();
+            && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &response, op_id))
+                .is_ok();
         if !fits {
             self.body.truncate(start);
             shorten_response(&mut response, Limit::BatchAnswerBytes, |limit| {
                 web.host.metrics.count_rejected(limit);
             });
-            serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &response, op_id))
-                .expect("names of fields are text");
+            serde_json::to_writer(
+                &mut self.body,
+                &BatchResult::new(pending_op, &response, op_id),
+            )
+            .expect("names of fields are text");
         }
         self.body.push(b',');
         self.lease.grow(self.body.len() - start);
@@ -445,7 +459,9 @@ fn start_operation(
         bucket: operation.bucket,
         key: name.unwrap_or_default(),
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),
-        expected_bytes: valid.map_or(0, |valid| web.host.buffers.response_sizes.estimate(&valid.request)),
+        expected_bytes: valid.map_or(0, |valid| {
+            web.host.buffers.response_sizes.estimate(&valid.request)
+        }),
     };
     let response = async move {
         let mut request = translated?.prepare_request(web, principal).await?;

@@ -127,7 +127,13 @@ impl BucketReader<'_> {
         let submit = |request| host.submit_counted_as(Op::Admin, request, self.principal);
         let response = host
             .buffers
-            .read_with_reservation(&self.principal.name, request, expected, &host.metrics, submit)
+            .read_with_reservation(
+                &self.principal.name,
+                request,
+                expected,
+                &host.metrics,
+                submit,
+            )
             .await;
         let response = response.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {

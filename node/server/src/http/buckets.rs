@@ -73,7 +73,12 @@ pub(super) async fn put(
         // This needs no majority, so an application can also start on the small side of a network partition.
         Ok(bucket) if has_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
-            send_bucket_request(&web, &principal, BucketChange::Set(options).for_bucket(name)).await?
+            send_bucket_request(
+                &web,
+                &principal,
+                BucketChange::Set(options).for_bucket(name),
+            )
+            .await?
         }
         Ok(_) | Err(_) => return Err(error),
     };
@@ -86,7 +91,9 @@ pub(super) async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
-    let request = BucketChange::Drop.for_bucket(path_params(name)?).with_timeout(TIMEOUT_MS);
+    let request = BucketChange::Drop
+        .for_bucket(path_params(name)?)
+        .with_timeout(TIMEOUT_MS);
     web.send_request(request, &principal).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -135,7 +142,12 @@ pub(super) async fn remove_index(
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal(&headers)?;
     let (bucket, name) = path_params(path)?;
-    send_bucket_request(&web, &principal, BucketChange::DropIndex(name).for_bucket(bucket)).await?;
+    send_bucket_request(
+        &web,
+        &principal,
+        BucketChange::DropIndex(name).for_bucket(bucket),
+    )
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

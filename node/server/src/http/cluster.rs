@@ -17,8 +17,8 @@ use serde_json::{Value, value::RawValue};
 
 use super::{
     error::HttpError,
-    url_params::{KeyPath, parse_query},
     frontend::{HttpFrontend, HttpState},
+    url_params::{KeyPath, parse_query},
 };
 use crate::{
     access::transport::{PlaintextPolicy, Transport},
@@ -156,7 +156,9 @@ pub(super) struct SlowQuery {
 /// `/v1/slow`: the output of `slow`.
 pub(super) async fn slow(State(web): HttpState, uri: Uri, headers: HeaderMap) -> JsonResult {
     let principal = web.principal(&headers)?;
-    let limit = parse_query::<SlowQuery>(&uri)?.limit.unwrap_or(DEFAULT_SLOW_LIMIT);
+    let limit = parse_query::<SlowQuery>(&uri)?
+        .limit
+        .unwrap_or(DEFAULT_SLOW_LIMIT);
     let request = MaintenanceRequest::Slow { limit }.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Slow(report)) =
         web.send_request(request, &principal).await?

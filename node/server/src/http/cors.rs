@@ -8,7 +8,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 
-use super::{headers::set, error::HttpError};
+use super::{error::HttpError, headers::set};
 
 const METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE";
 /// For how many seconds a browser may reuse the answer to a preflight. Chromium allows no more.

@@ -19,14 +19,14 @@ use serde_json::json;
 
 use super::{
     access::access_ended_error,
-    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
+    error::HttpError,
     events::send,
+    frontend::{HttpFrontend, HttpState},
     headers::{EVENT_STREAM, set},
     query::parse_optional,
-    error::HttpError,
-    url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
+    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     unused_input,
-    frontend::{HttpFrontend, HttpState},
+    url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
 };
 use crate::{
     access::ConnectionHandle,

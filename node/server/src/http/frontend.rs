@@ -65,7 +65,9 @@ impl HttpFrontend {
     ) -> Self {
         Self {
             waiter_permits: Permits::new(host.connections.limits.http_waiters_max()),
-            in_flight: Permits::new(host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR),
+            in_flight: Permits::new(
+                host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR,
+            ),
             large_responses: host.buffers.responses.sub_pool(LARGE_RESPONSE_DIVISOR),
             host,
             settings,

@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{headers::SITE, error::HttpError, frontend::HttpFrontend};
+use super::{error::HttpError, frontend::HttpFrontend, headers::SITE};
 use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.

@@ -48,7 +48,9 @@ pub(super) fn if_none_match_etag(headers: &HeaderMap) -> Result<Option<&str>, Ht
         .get(header::IF_NONE_MATCH)
         .map(|tag| tag.to_str().ok().and_then(parse_etag));
     let bad = || {
-        HttpError::bad_request("If-None-Match on a read must be one quoted entity tag, as returned in ETag")
+        HttpError::bad_request(
+            "If-None-Match on a read must be one quoted entity tag, as returned in ETag",
+        )
     };
     tag.map(|tag| tag.ok_or_else(bad)).transpose()
 }

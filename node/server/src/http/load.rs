@@ -5,7 +5,7 @@ pub(super) mod view;
 use axum::{Json, extract::State, http::HeaderMap};
 
 use self::view::LoadView;
-use super::{events::authorize, error::HttpError, frontend::HttpState};
+use super::{error::HttpError, events::authorize, frontend::HttpState};
 
 /// `/v1/load`: the requests that all nodes have answered in each second of the last five minutes.
 pub(super) async fn recent(

@@ -15,11 +15,11 @@ use super::{
     batch::BatchBody,
     buckets::IndexBody,
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
-    read::{GetQuery, KeysPage, KeysQuery},
     feed::{FeedParameters, FeedView},
     headers::MERGE_PATCH,
     load::view::LoadView,
     query::{PageView, Parameters},
+    read::{GetQuery, KeysPage, KeysQuery},
     write::WriteQuery,
 };
 use crate::view::{
@@ -462,7 +462,8 @@ impl OperationBuilder<'_> {
 
     /// Adds the headers of a key's state to the last answer.
     fn with_context_headers(self) -> Self {
-        let header = |description, kind| json!({ "description": description, "schema": { "type": kind } });
+        let header =
+            |description, kind| json!({ "description": description, "schema": { "type": kind } });
         self.json["responses"][self.last_status.to_string()]["headers"] = json!({
             "X-Quorate-Context": header("Causal context for the next write to this key", "string"),
             "ETag": header("The context, in quotes", "string"),

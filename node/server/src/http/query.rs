@@ -9,18 +9,18 @@ use axum::{
 };
 use bytes::Bytes;
 use quorate_client::Cursor;
-use quorate_wire::{QueryRequest, QueryRange, QuerySource, WatchedRead};
+use quorate_wire::{QueryRange, QueryRequest, QuerySource, WatchedRead};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
-    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
+    error::HttpError,
+    frontend::{HttpFrontend, HttpState},
     headers::{if_none_match_etag, set},
     proxy,
-    error::HttpError,
-    url_params::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
+    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     unused_input,
-    frontend::{HttpFrontend, HttpState},
+    url_params::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
 };
 use crate::view::data::ItemView;
 

@@ -21,15 +21,15 @@ use serde_json::Value;
 
 use super::{
     content_negotiation::ResponseFormat,
+    error::HttpError,
+    frontend::HttpFrontend,
     headers::{
         CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
     },
     proxy,
-    error::HttpError,
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },
-    frontend::HttpFrontend,
 };
 use crate::view::{
     self,
@@ -113,7 +113,10 @@ pub(super) async fn get(
         [] => as_json(StatusCode::NOT_FOUND),
         [one] if format != ResponseFormat::Json => single_value_response(one),
         [_] => as_json(StatusCode::OK),
-        _ if headers.get(EXPECT_HEADER).is_some_and(|expect| expect == "one") => {
+        _ if headers
+            .get(EXPECT_HEADER)
+            .is_some_and(|expect| expect == "one") =>
+        {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
         many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),

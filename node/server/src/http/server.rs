@@ -30,12 +30,12 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
+    frontend::HttpFrontend,
     graceful_close::{IN_FLIGHT_GRACE, close},
     write_timeout::WriteTimeout,
-    frontend::HttpFrontend,
 };
 use crate::{
-    access::{Port, ConnectionHandle, transport::Transport},
+    access::{ConnectionHandle, Port, transport::Transport},
     config::files::PublicTls,
     memory::pool::Permits,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
@@ -205,9 +205,7 @@ impl HttpServer {
         handle: &Arc<ConnectionHandle>,
     ) {
         let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, handle.clone());
-        let rejection = self
-            .serve_requests(&mut stream, transport, handle)
-            .await;
+        let rejection = self.serve_requests(&mut stream, transport, handle).await;
         close(&mut stream, rejection, handle, &self.web).await;
     }
 

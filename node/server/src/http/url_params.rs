@@ -51,7 +51,8 @@ impl KeyPath {
             (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
         };
         Ok(Self {
-            bucket: bucket.map_err(|_| HttpError::bad_request("a bucket name must be valid UTF-8"))?,
+            bucket: bucket
+                .map_err(|_| HttpError::bad_request("a bucket name must be valid UTF-8"))?,
             key,
             sort: param_bytes_or_empty(uri, "sort")?,
         })
@@ -109,7 +110,8 @@ pub(super) fn parse_sites(text: Option<&str>) -> Result<Option<Sites>, HttpError
 pub(super) fn parse_timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
     let timeout = text.map_or(Ok(DEFAULT_TIMEOUT), parse_timeout);
     let timeout = timeout.map_err(HttpError::bad_request)?;
-    u32::try_from(timeout.as_millis()).map_err(|_| HttpError::bad_request("that timeout is too long"))
+    u32::try_from(timeout.as_millis())
+        .map_err(|_| HttpError::bad_request("that timeout is too long"))
 }
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
@@ -125,8 +127,10 @@ pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpEr
         let (given, value) = pair.split_once('=').unwrap_or((pair, ""));
         (percent_decode(given)? == name.as_bytes()).then_some(value)
     });
-    let bytes =
-        |text: &str| percent_decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad_request(BAD_ESCAPE_MESSAGE));
+    let bytes = |text: &str| {
+        percent_decode(&text.replace('+', " "))
+            .ok_or_else(|| HttpError::bad_request(BAD_ESCAPE_MESSAGE))
+    };
     Ok(value.map(bytes).transpose()?.map(Bytes::from))
 }
 

@@ -16,17 +16,19 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
     body::{detect_disconnect, receive},
+    error::HttpError,
+    frontend::{HttpFrontend, response_to_result},
     headers::{
         ACCEPT_PATCH, CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, RESENT, parse_etag, set, set_context,
         set_sibling_count, set_version,
     },
-    error::HttpError,
-    url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     unused_input,
-    frontend::{HttpFrontend, response_to_result},
+    url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
-use crate::{memory::pool::SMALL_LEASE_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView};
+use crate::{
+    memory::pool::SMALL_LEASE_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView,
+};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -172,7 +174,8 @@ fn parse_precondition(
     headers: &HeaderMap,
     if_version: Option<u64>,
 ) -> Result<Precondition<'_>, HttpError> {
-    let bad_tag = || HttpError::bad_request("If-Match must be one quoted entity tag, as returned in ETag");
+    let bad_tag =
+        || HttpError::bad_request("If-Match must be one quoted entity tag, as returned in ETag");
     let if_match =
         header_text(headers, &header::IF_MATCH)?.map(|tag| parse_etag(tag).ok_or_else(bad_tag));
     let if_absent = match header_text(headers, &header::IF_NONE_MATCH)? {

@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{error::invalid, unused_input, frontend::HttpFrontend};
+use super::{error::invalid, frontend::HttpFrontend, unused_input};
 use crate::view::text::parse_duration;
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
@@ -167,7 +167,9 @@ impl WriteSpec<'_> {
         // In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that
         // there is none. Otherwise, a caller that has lost its context would write unconditionally.
         let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
-        let bucket = has_empty_context.then(|| find_bucket(self.bucket)).flatten();
+        let bucket = has_empty_context
+            .then(|| find_bucket(self.bucket))
+            .flatten();
         // The request may queue for a while, and the bucket may be replaced meanwhile.
         let guard = bucket
             .as_ref()
@@ -230,7 +232,9 @@ impl WriteSpec<'_> {
     /// Refuses the inputs that this write would ignore.
     fn check_inputs(&self) -> Result<(), ErrorBody> {
         let WriteShape {
-            error_prefix, operand, ..
+            error_prefix,
+            operand,
+            ..
         } = self.kind.shape();
         let inputs = [
             (

@@ -115,7 +115,11 @@ impl BytePool {
     /// Returns a sub-pool for one connection or purpose, which may use one of this many `divisor` of this
     /// pool.
     pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
-        Self::with_parent(self.max / divisor, Parent::SubPoolOf(self.clone()), self.wakeups_max)
+        Self::with_parent(
+            self.max / divisor,
+            Parent::SubPoolOf(self.clone()),
+            self.wakeups_max,
+        )
     }
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
@@ -194,7 +198,8 @@ impl BytePool {
 
     pub(crate) fn is_full(&self) -> bool {
         self.max <= self.counted_bytes()
-            || (SUB_POOL_FLOOR_BYTES < self.used() && self.parent_of_sub_pool().is_some_and(Self::is_full))
+            || (SUB_POOL_FLOOR_BYTES < self.used()
+                && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
     /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
@@ -213,7 +218,9 @@ impl BytePool {
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.await_turn().await;
         let _whole = match self.parent_of_sub_pool() {
-            Some(whole) if SMALL_LEASE_BYTES < self.used() + bytes => Some(whole.await_turn().await),
+            Some(whole) if SMALL_LEASE_BYTES < self.used() + bytes => {
+                Some(whole.await_turn().await)
+            }
             Some(_) | None => None,
         };
         self.charge(bytes)

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{QueryItem, KeyItem, KeysRequest, Request, Response, UpdateKind, Version};
+use quorate_wire::{KeyItem, KeysRequest, QueryItem, Request, Response, UpdateKind, Version};
 use rustc_hash::FxBuildHasher;
 
 /// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.

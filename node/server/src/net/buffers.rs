@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 use crate::{
     memory::{
         budget::MemoryBudget,
-        response_sizes::{ResponseSizes, response_bytes},
         pool::{ByteLease, BytePool, Permits, SMALL_LEASE_BYTES},
+        response_sizes::{ResponseSizes, response_bytes},
     },
     observe::metrics::Metrics,
 };

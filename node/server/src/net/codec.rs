@@ -126,7 +126,7 @@ pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> 
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::{FeedReply, QueryItem, GetReply, QueryReply};
+    use quorate_wire::{FeedReply, GetReply, QueryItem, QueryReply};
 
     use super::*;
 

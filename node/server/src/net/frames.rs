@@ -109,7 +109,11 @@ impl FrameStream {
         frames: &mut Vec<Frame>,
     ) -> Result<StreamEvent, ReceiveError> {
         while !self.take_complete_frames(frames)? {
-            if let Some(length) = self.reader.pending_body_len().filter(|length| bytes < *length) {
+            if let Some(length) = self
+                .reader
+                .pending_body_len()
+                .filter(|length| bytes < *length)
+            {
                 return Ok(StreamEvent::LargeHeader(length));
             }
             if self.read().await?.is_none() {

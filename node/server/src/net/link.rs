@@ -24,9 +24,9 @@ use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
     tls::TlsError,
-    transport::{ConnectFailure, Resolver, close, connect, certificate_rejection},
+    transport::{ConnectFailure, Resolver, certificate_rejection, close, connect},
 };
-use quorate_core::message::{TrafficClass, Message, batch, wire};
+use quorate_core::message::{Message, TrafficClass, batch, wire};
 use quorate_ring::{ClusterVersion, Member};
 use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
@@ -346,7 +346,10 @@ impl Link {
 
     /// The peer's name and the error, if the last attempt to connect has failed lately.
     pub(crate) fn last_connect_error(&self) -> Option<(String, ConnectCause, String)> {
-        let failure = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (at, cause, why) = failure.as_ref()?;
         (at.elapsed() < CONNECT_ERROR_TTL).then(|| (self.name.clone(), *cause, why.clone()))
     }
@@ -361,13 +364,19 @@ impl Link {
 
     fn set_connect_error(&self, why: Option<(ConnectCause, String)>) {
         let failure = why.map(|(cause, why)| (Instant::now(), cause, why));
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
     /// Tries a failed link again at once, because the peer has just connected to this node.
     pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
         from.set_ip(from.ip().to_canonical());
-        *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
+        *self
+            .last_peer_address
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_used();
         }
@@ -484,8 +493,13 @@ impl Link {
         peer: PeerHello,
     ) -> Result<(Connection, (quinn::SendStream, FrameStream)), DialError> {
         // While DNS is down, this is the only way to find a peer that is new or has moved.
-        let last_peer_address = *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(last_peer_address) = last_peer_address.filter(|_| self.last_connect_error().is_some()) {
+        let last_peer_address = *self
+            .last_peer_address
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(last_peer_address) =
+            last_peer_address.filter(|_| self.last_connect_error().is_some())
+        {
             Resolver::system().add_fallback_address(&self.address, last_peer_address);
         }
         let mut opened = None;

@@ -244,15 +244,24 @@ mod tests {
     #[test]
     fn frames_coalesce_and_count_until_acknowledged() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
-        assert!(matches!(push_bytes(&send_queue, b"ab"), Err(PushError::Closed)));
+        assert!(matches!(
+            push_bytes(&send_queue, b"ab"),
+            Err(PushError::Closed)
+        ));
         send_queue.open();
         push_bytes(&send_queue, b"ab").unwrap();
         push_bytes(&send_queue, b"cd").unwrap();
         assert_eq!(send_queue.pop_chunk().unwrap(), &b"abcd"[..]);
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
-        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
+        assert!(matches!(
+            push_bytes(&send_queue, b"ef"),
+            Err(PushError::Full)
+        ));
         let unacknowledged = send_queue.pop_chunk();
-        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
+        assert!(matches!(
+            push_bytes(&send_queue, b"ef"),
+            Err(PushError::Full)
+        ));
         drop(unacknowledged);
         push_bytes(&send_queue, b"ef").unwrap();
     }
@@ -303,6 +312,9 @@ mod tests {
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         send_queue.close();
         assert_eq!((send_queue.pop_chunk(), send_queue.pool.used()), (None, 0));
-        assert!(matches!(push_bytes(&send_queue, b"cd"), Err(PushError::Closed)));
+        assert!(matches!(
+            push_bytes(&send_queue, b"cd"),
+            Err(PushError::Closed)
+        ));
     }
 }

@@ -123,7 +123,9 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             tracing::error!(note, "the ring was changed without a majority");
         }
         Event::UnreadableConfig { reason } => tracing::debug!(reason, "unreadable configuration"),
-        Event::UnreadableMetadata(state) => tracing::warn!(state, "discarded state that cannot be decoded"),
+        Event::UnreadableMetadata(state) => {
+            tracing::warn!(state, "discarded state that cannot be decoded")
+        }
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),
         Event::Covered(_) => {}
@@ -154,7 +156,9 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
                 "anti-entropy exchange completed"
             );
         }
-        Event::GarbageCollected { .. } | Event::DroppedBucketsPurged { .. } | Event::GcBlocked { .. } => {
+        Event::GarbageCollected { .. }
+        | Event::DroppedBucketsPurged { .. }
+        | Event::GcBlocked { .. } => {
             report_gc(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
@@ -203,7 +207,10 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
 )]
 fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::FallbackUsed { owner, fallback: holder } => {
+        Event::FallbackUsed {
+            owner,
+            fallback: holder,
+        } => {
             metrics.hints.count_stored();
             let owner = name(*owner);
             let holder = name(*holder);
@@ -259,7 +266,11 @@ fn report_identity(event: &Event, metrics: &Metrics) {
 #[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
 fn report_gc(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::GarbageCollected { is_purged: gone, key, .. } => {
+        Event::GarbageCollected {
+            is_purged: gone,
+            key,
+            ..
+        } => {
             metrics.background.count_gc_key(*gone);
             tracing::debug!(
                 key = key_fingerprint(&key.key),

@@ -124,7 +124,9 @@ pub fn init(default_filter: &str) {
     let chosen = env::var(FILTER_ENV_VAR)
         .ok()
         .and_then(|text| text.parse::<Targets>().ok());
-    let mut filter = chosen.or_else(|| default_filter.parse().ok()).unwrap_or_default();
+    let mut filter = chosen
+        .or_else(|| default_filter.parse().ok())
+        .unwrap_or_default();
     // Only a filter that names the audit log can switch it off.
     if filter.iter().all(|(target, _)| target != audit::LOG_TARGET) {
         filter = filter.with_target(audit::LOG_TARGET, Level::INFO);

@@ -3,17 +3,17 @@
 //! Labels never contain a key, an address or a partition. Series that change with every request are
 //! found by index, not by name.
 
-mod responses;
 mod background;
 pub(crate) mod buckets;
 mod cluster;
 mod engine;
-mod register;
 mod gossip;
 mod hints;
 pub(crate) mod load;
 mod op_label;
 mod reads;
+mod register;
+mod responses;
 
 use std::{
     array,
@@ -37,17 +37,17 @@ use quorate_wire::{ErrorCode, Limit, Response};
 use quorate_core::cluster::hedging::HedgeBudget;
 
 use self::{
-    responses::ResponseMetrics,
     background::BackgroundMetrics,
     buckets::BucketFamilies,
     cluster::ClusterMetrics,
     engine::EngineMetrics,
-    register::{Label, register_family, register},
     gossip::GossipMetrics,
     hints::HintMetrics,
     load::LoadHistory,
     op_label::OPS,
     reads::ReadMetrics,
+    register::{Label, register, register_family},
+    responses::ResponseMetrics,
 };
 pub(crate) use self::{cluster::ClusterState, op_label::Op};
 use crate::access::{Connections, Port};
@@ -376,7 +376,9 @@ impl Metrics {
     }
 
     pub(crate) fn count_dropped_message(&self, class: &'static str) {
-        self.messages_dropped.get_or_create(&[("class", class)]).inc();
+        self.messages_dropped
+            .get_or_create(&[("class", class)])
+            .inc();
     }
 
     pub(crate) fn count_paxos_step(&self, step: &'static str) {
@@ -446,7 +448,9 @@ impl Metrics {
 }
 
 /// Registers the request metrics for each pair of operation and outcome.
-fn register_request_series(registry: &mut Registry) -> [[RequestSeries; OUTCOMES.len()]; OPS.len()] {
+fn register_request_series(
+    registry: &mut Registry,
+) -> [[RequestSeries; OUTCOMES.len()]; OPS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
     let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency_histogram);
     let series = array::from_fn(|op| {

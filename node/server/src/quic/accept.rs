@@ -21,12 +21,12 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     clone_detection::{PeerProcesses, PeerRejection, canonical_address},
-    request_reader::{RequestReader, set_receive_window},
     join,
+    request_reader::{RequestReader, set_receive_window},
 };
 use crate::{
     access::{
-        Port, PortFull, ConnectionHandle,
+        ConnectionHandle, Port, PortFull,
         user::{BadCredential, User},
     },
     host::Host,
@@ -204,10 +204,7 @@ impl QuicAcceptor {
                 Alpn::Client => self.serve_client(connection, user, handle).await,
             }
         };
-        let outcome = handle
-            .closing
-            .run_until_cancelled(Box::pin(served))
-            .await;
+        let outcome = handle.closing.run_until_cancelled(Box::pin(served)).await;
         if outcome.is_none() && self.host.awaits_own_revocation(connection.remote_address()) {
             let _ = timeout(SELF_REVOCATION_GRACE, connection.closed()).await;
         }
@@ -402,12 +399,10 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(user.principal.clone());
-        handle
-            .authenticate(user.clone())
-            .inspect_err(|full| {
-                self.host.metrics.count_rejected(Limit::Connections);
-                connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
-            })?;
+        handle.authenticate(user.clone()).inspect_err(|full| {
+            self.host.metrics.count_rejected(Limit::Connections);
+            connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
+        })?;
         let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -417,7 +412,8 @@ impl QuicAcceptor {
             .responses
             .user_share(&principal.name)
             .sub_pool(RESPONSE_POOL_PARTS);
-        let partial_frames = BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
+        let partial_frames =
+            BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
         let spawn = |send, frames| {
             let mut queue = SendQueue::new(pool.clone());
             queue.protocol = queue.protocol.min(hello.proto_max);
@@ -497,7 +493,9 @@ impl QuicAcceptor {
 /// Closes the whole connection if a stream did not contain valid frames.
 fn close_on_invalid_frames(connection: &Connection, ended: Option<ReceiveError>) {
     match ended {
-        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Truncated | ReceiveError::Stalled)) => {
+        Some(
+            error @ (ReceiveError::Frame(_) | ReceiveError::Truncated | ReceiveError::Stalled),
+        ) => {
             let address = connection.remote_address();
             tracing::info!(%address, %error, "connection closed: invalid frames");
             connection.close(

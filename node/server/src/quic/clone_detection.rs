@@ -97,8 +97,8 @@ impl PeerProcesses {
             let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
             let mut addresses = found.unwrap_or_default();
             // Otherwise the remaining addresses may just be unused ones of the caller's own host.
-            let has_moved =
-                admitted.is_some() || !(addresses.is_empty() || addresses.contains(&caller.address));
+            let has_moved = admitted.is_some()
+                || !(addresses.is_empty() || addresses.contains(&caller.address));
             addresses.retain(|address| *address != caller.address);
             // The name of a pod may already lead to the clone, so the last socket address comes first.
             if let Some(admitted) = admitted {

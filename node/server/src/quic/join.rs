@@ -10,10 +10,10 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, Resolver, close, connect, client_endpoint, certificate_rejection},
+    transport::{ConnectFailure, Resolver, certificate_rejection, client_endpoint, close, connect},
 };
 use quorate_core::{
-    cluster::pending_members::{MemberRecord, JoinResponse},
+    cluster::pending_members::{JoinResponse, MemberRecord},
     message::{Principal, wire::kind},
 };
 use quorate_ring::{Member, NodeId};
@@ -102,7 +102,9 @@ impl JoinError {
             Self::Rejected(error) if error.code == ErrorCode::Conflict => !member,
             Self::Rejected(error) => error.code != ErrorCode::Unavailable,
             Self::Tls(_)
-            | Self::Handshake(HandshakeError::Rejected(_) | HandshakeError::Incompatible(_)) => true,
+            | Self::Handshake(HandshakeError::Rejected(_) | HandshakeError::Incompatible(_)) => {
+                true
+            }
             Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
                 is_certificate_error(error)
             }

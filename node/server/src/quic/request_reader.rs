@@ -12,13 +12,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::{
     host::Host,
     memory::{
-        response_sizes::BucketSlot,
         pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+        response_sizes::BucketSlot,
     },
     net::{
         buffers::{MEMORY_WAIT, reject_for_memory},
         codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
-        frames::{ARRIVAL_TIMEOUT, StreamEvent, FrameStream, ReceiveError},
+        frames::{ARRIVAL_TIMEOUT, FrameStream, ReceiveError, StreamEvent},
         send_queue::SendQueue,
     },
 };

@@ -14,7 +14,7 @@ use quorate_core::{
     message::{Principal, Role},
 };
 use quorate_redis::{
-    command::{CommandSpec, AccessScope},
+    command::{AccessScope, CommandSpec},
     resp::Reply,
 };
 use quorate_wire::ErrorBody;
@@ -30,8 +30,11 @@ fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
 
 /// Returns the role that a command needs on the selected database, if it uses that.
 pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> Option<Role> {
-    matches!(command.scope, AccessScope::Database | AccessScope::SourceDatabase)
-        .then(|| required_role(command, argv))
+    matches!(
+        command.scope,
+        AccessScope::Database | AccessScope::SourceDatabase
+    )
+    .then(|| required_role(command, argv))
 }
 
 /// Refuses a command that the user may not run. `bucket` is that of the selected database.

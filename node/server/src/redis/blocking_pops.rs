@@ -12,8 +12,8 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_core::message::Role;
 use quorate_redis::{
     command::{BlockingPop, KeyCommand},
-    plan::check_key,
     key_queue::error_reply,
+    plan::check_key,
     resp::{Reply, argv_bytes},
 };
 use quorate_wire::{Limit, Name};
@@ -122,7 +122,8 @@ impl RedisSession {
         let frontend = &*self.frontend;
         let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many = || error_reply(&reject_for_memory(Limit::Waiters, &frontend.host.metrics));
+            let too_many =
+                || error_reply(&reject_for_memory(Limit::Waiters, &frontend.host.metrics));
             let waiter = frontend
                 .wait_queues
                 .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())

@@ -32,9 +32,14 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
             // Ignore a send error: the node stops.
             Some(Broadcast::Published(message)) => drop(arrived.send((message, pool.charge(size)))),
             Some(Broadcast::ClaimTurn { key, turn }) => {
-                frontend.key_queues.contention.on_peer_claim(from, key, turn);
+                frontend
+                    .key_queues
+                    .contention
+                    .on_peer_claim(from, key, turn);
             }
-            Some(Broadcast::ReleaseTurn { key }) => frontend.key_queues.contention.on_peer_release(from, key),
+            Some(Broadcast::ReleaseTurn { key }) => {
+                frontend.key_queues.contention.on_peer_release(from, key)
+            }
             None => drop(frontend.host.metrics.undecodable_messages.inc()),
         }
     });

@@ -253,7 +253,8 @@ impl Channels {
             .sum();
         let table = &mut *self.table();
         let of_user = self.subscription_pool.user_share(user);
-        let exceeds_share = of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
+        let exceeds_share =
+            of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
         if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
             let limit = Limit::RedisSubscriptions;
             (self.on_limit)(limit);
@@ -477,7 +478,9 @@ impl Channels {
     /// newest half. The size of a backlog would be the wrong measure, because one large message would make a
     /// good reader the worst.
     fn evict_slow_subscribers(&self, table: &ChannelTable) {
-        let recent = table.byte_offset.saturating_sub(self.backlog_pool.max() as u64 / 2);
+        let recent = table
+            .byte_offset
+            .saturating_sub(self.backlog_pool.max() as u64 / 2);
         for backlog in table.backlogs.iter().filter_map(Weak::upgrade) {
             let is_behind = backlog.bytes.load(Ordering::Relaxed) > 0
                 && backlog.byte_offset.load(Ordering::Relaxed) < recent;
@@ -510,8 +513,9 @@ impl Channels {
                 let pattern = names.first().cloned().unwrap_or_else(|| "*".into());
                 check_name(Topic::Pattern, &pattern)?;
                 let glob = Glob::new(&pattern)?;
-                let copy =
-                    |table: &ChannelTable| table.subscribers[topic as usize].keys().cloned().collect();
+                let copy = |table: &ChannelTable| {
+                    table.subscribers[topic as usize].keys().cloned().collect()
+                };
                 let choose = move |mut names: Vec<Bytes>| {
                     names.retain(|name| glob.matches(name));
                     names

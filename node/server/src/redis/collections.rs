@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
-    command::{CommandSpec, DEL, Handler, SortedSupport, ReplyJoin, RangeCommand, ArgSplit, join},
+    command::{ArgSplit, CommandSpec, DEL, Handler, RangeCommand, ReplyJoin, SortedSupport, join},
+    key_queue::{TIMEOUT_MS, error_reply, siblings_error},
     plan::{FIELD_PREFIX, MEMBER_PREFIX},
-    key_queue::{TIMEOUT_MS, siblings_error, error_reply},
     resp::Reply,
     value::Value,
 };
 use quorate_wire::{
-    QueryItem, Mode, Name, QueryReply, QueryRequest, QueryRange, Request, Response, QuerySource, name,
+    Mode, Name, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response,
+    name,
 };
 
 use super::{
@@ -119,16 +120,16 @@ impl RedisSession {
             RangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
             RangeCommand::HScan => self.scan_page(pages(FIELD_PREFIX), args, true).await,
             RangeCommand::SScan => self.scan_page(pages(MEMBER_PREFIX), args, false).await,
-            RangeCommand::SMembers => {
-                collect_items(pages(MEMBER_PREFIX), |item| Ok(Reply::Bulk(member_name(item))))
-                    .await
-                    .map(Reply::Set)
-            }
-            RangeCommand::HKeys => {
-                collect_items(pages(FIELD_PREFIX), |item| Ok(Reply::Bulk(member_name(item))))
-                    .await
-                    .map(Reply::Array)
-            }
+            RangeCommand::SMembers => collect_items(pages(MEMBER_PREFIX), |item| {
+                Ok(Reply::Bulk(member_name(item)))
+            })
+            .await
+            .map(Reply::Set),
+            RangeCommand::HKeys => collect_items(pages(FIELD_PREFIX), |item| {
+                Ok(Reply::Bulk(member_name(item)))
+            })
+            .await
+            .map(Reply::Array),
             RangeCommand::HVals => collect_items(pages(FIELD_PREFIX), value_reply)
                 .await
                 .map(Reply::Array),

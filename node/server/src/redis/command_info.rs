@@ -164,7 +164,10 @@ mod tests {
             ("eval s 1 a b", "a"),
             ("evalsha s 0 a", ""),
         ] {
-            assert_eq!(on_getkeys(&split_args(line)), Ok(Reply::strings(&split_args(keys))));
+            assert_eq!(
+                on_getkeys(&split_args(line)),
+                Ok(Reply::strings(&split_args(keys)))
+            );
         }
     }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use quorate_redis::resp::{Encoder, Parser, Reply, Argv, argv_bytes};
+use quorate_redis::resp::{Argv, Encoder, Parser, Reply, argv_bytes};
 use quorate_wire::{Limit, frame::BODY_BYTES_MAX};
 use tokio::{
     io::{
@@ -160,12 +160,11 @@ impl CommandReader {
                     // Nobody can fill the memory for pipelines without a token.
                     Ok(Some(argv)) if !self.has_authenticated => {
                         self.run_command(argv).await.ok()?;
-                        input.pool = frontend.read_ahead_pool.user_share(&self.session.caller.user);
+                        input.pool = frontend
+                            .read_ahead_pool
+                            .user_share(&self.session.caller.user);
                     }
-                    Ok(Some(argv)) => input
-                        .read_ahead_during(self.run_command(argv))
-                        .await
-                        .ok()?,
+                    Ok(Some(argv)) => input.read_ahead_during(self.run_command(argv)).await.ok()?,
                     Ok(None) => break,
                     Err(error) => return Some(Reply::error(&format!("Protocol error: {error}"))),
                 }
@@ -180,7 +179,8 @@ impl CommandReader {
             .await
             {
                 Ok(is_large) => {
-                    self.receiving_since = is_large.then(|| self.receiving_since.unwrap_or_else(Instant::now));
+                    self.receiving_since =
+                        is_large.then(|| self.receiving_since.unwrap_or_else(Instant::now));
                 }
                 Err(error) => return Some(error),
             }
@@ -206,8 +206,8 @@ impl CommandReader {
 
     async fn run_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
         let session = &mut self.session;
-        self.pipelined_bytes +=
-            charge_command(&session.frontend, &session.caller.user, &mut argv) + COMMAND_OVERHEAD_BYTES;
+        self.pipelined_bytes += charge_command(&session.frontend, &session.caller.user, &mut argv)
+            + COMMAND_OVERHEAD_BYTES;
         self.command_lease = None;
         let responses = session.outbox.queue_len() * self.reply_estimate.load(Ordering::Relaxed);
         if self.pipelined_bytes.max(responses) > session.frontend.pipeline_window() {
@@ -215,7 +215,8 @@ impl CommandReader {
             self.pipelined_bytes = 0;
         }
         session.handle_command(argv).await?;
-        self.receiving_since.take_if(|_| session.transaction_bytes().total == 0);
+        self.receiving_since
+            .take_if(|_| session.transaction_bytes().total == 0);
         self.parser.authenticated = session.is_authenticated();
         self.has_authenticated |= self.parser.authenticated;
         Ok(())
@@ -238,7 +239,12 @@ fn charge_command(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usiz
     if SMALL_LEASE_BYTES < bytes
         && let Some(largest) = argv.iter_mut().max_by_key(|word| word.len())
     {
-        let lease = frontend.host.buffers.requests.user_share(user).charge(bytes);
+        let lease = frontend
+            .host
+            .buffers
+            .requests
+            .user_share(user)
+            .charge(bytes);
         *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
     bytes

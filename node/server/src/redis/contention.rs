@@ -48,7 +48,9 @@ impl KeyAccess {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
         };
-        write.if_version.map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
+        write
+            .if_version
+            .map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
     }
 }
 
@@ -238,7 +240,8 @@ mod tests {
     impl TestNode {
         fn new(name: &str) -> Self {
             let (sender, sent) = mpsc::channel();
-            let mut contention = AdvisoryLocks::new(move |broadcast| sender.send(broadcast).unwrap());
+            let mut contention =
+                AdvisoryLocks::new(move |broadcast| sender.send(broadcast).unwrap());
             contention.claim_ttl = Duration::from_hours(1);
             Self(NodeId::of_name(name), contention, sent)
         }
@@ -281,7 +284,10 @@ mod tests {
         }
         assert_eq!(a.deliver_to(&b), 0, "a single writer sends nothing");
 
-        assert_eq!(poll(pin!(loser.wait_for_turn(CONFLICTED_READ))), Poll::Ready(false));
+        assert_eq!(
+            poll(pin!(loser.wait_for_turn(CONFLICTED_READ))),
+            Poll::Ready(false)
+        );
         b.deliver_to(&a);
         assert!(poll(pin!(winner.wait_for_turn(KeyAccess::Read { conflicts: 0 }))).is_ready());
         assert!(poll(pin!(winner.wait_for_turn(KeyAccess::BlindWrite))).is_pending());

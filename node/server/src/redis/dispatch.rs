@@ -13,10 +13,11 @@ use quorate_redis::{
 use quorate_wire::Name;
 
 use super::{
-    server_commands, command_info,
+    command_info,
     info::info,
     outbox::{Disconnect, PendingReply},
     pubsub::Subscriber,
+    server_commands,
     session::RedisSession,
     slowlog, topology,
     transaction::{WatchState, cross_key_error, not_in_multi_error},
@@ -78,15 +79,22 @@ impl RedisSession {
         let reply = match database.kind.plan(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
-                let receiver =
-                    self.frontend
-                        .key_queues
-                        .submit(&self.caller, &database, name, vec![step], None);
+                let receiver = self.frontend.key_queues.submit(
+                    &self.caller,
+                    &database,
+                    name,
+                    vec![step],
+                    None,
+                );
                 return Ok(PendingReply::Single(receiver, joined));
             }
             CommandPlan::Steps(steps, joined) => {
                 let replies = self.run_steps(&database, steps).await;
-                join(replies, joined.unwrap_or(ReplyJoin::Array), command.writes())
+                join(
+                    replies,
+                    joined.unwrap_or(ReplyJoin::Array),
+                    command.writes(),
+                )
             }
             CommandPlan::RangeQueries => {
                 self.drain_pipeline()
@@ -113,7 +121,13 @@ impl RedisSession {
         check_key(&key)?;
         let database = self.selected_database().await?;
         database.kind.check_whole_values(command.name)?;
-        let receiver = keys.submit(&self.caller, &database, Name::from_key(key), vec![step], None);
+        let receiver = keys.submit(
+            &self.caller,
+            &database,
+            Name::from_key(key),
+            vec![step],
+            None,
+        );
         Ok(PendingReply::Single(receiver, None))
     }
 

@@ -11,10 +11,10 @@ use quorate_redis::{
 use quorate_wire::Name;
 
 use super::{
+    authorization::required_database_role,
     dispatch::Nesting,
     key_queues::Database,
     outbox::{PendingReply, await_replies},
-    authorization::required_database_role,
     session::RedisSession,
     transaction::{QueuedCommand, Transaction, WatchState, multi_key_error, not_in_multi_error},
 };
@@ -64,7 +64,11 @@ impl RedisSession {
             WatchState::Unwatched => {
                 let bucket = self.selected_database().await?;
                 bucket.kind.check_whole_values("watch")?;
-                let bucket_id = self.frontend.key_queues.bucket_id(&self.caller, &bucket).await?;
+                let bucket_id = self
+                    .frontend
+                    .key_queues
+                    .bucket_id(&self.caller, &bucket)
+                    .await?;
                 let version = self.read_key(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
@@ -130,10 +134,13 @@ impl RedisSession {
         database.kind.check_whole_values("multi")?;
         check_key(&key)?;
         let steps = self.to_key_commands(&database, &queued).await;
-        let receiver =
-            self.frontend
-                .key_queues
-                .submit(&self.caller, &database, Name::from_key(key), steps, version);
+        let receiver = self.frontend.key_queues.submit(
+            &self.caller,
+            &database,
+            Name::from_key(key),
+            steps,
+            version,
+        );
         if queued.iter().all(|one| one.key.is_some()) {
             return Ok(PendingReply::Transaction(receiver));
         }
@@ -148,7 +155,10 @@ impl RedisSession {
         for one in queued {
             all.push(match one.key {
                 Some(_) => key_replies.next().unwrap_or(Reply::Nil),
-                None => self.run_ungrouped_command(one, &mut bytes_left, &mut lease).await,
+                None => {
+                    self.run_ungrouped_command(one, &mut bytes_left, &mut lease)
+                        .await
+                }
             });
         }
         Ok(PendingReply::Leased(Reply::Array(all), lease))
@@ -157,7 +167,10 @@ impl RedisSession {
     /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
     async fn run_batch(&mut self, queued: Vec<QueuedCommand>) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
-            self.selected_database().await?.kind.check_whole_values("multi")?;
+            self.selected_database()
+                .await?
+                .kind
+                .check_whole_values("multi")?;
         }
         let count = queued.len();
         let mut remaining = queued.into_iter().peekable();
@@ -177,7 +190,9 @@ impl RedisSession {
                 while let Some(next) = remaining.next_if(|next| next.key.as_ref() == Some(&key)) {
                     group.push(next);
                 }
-                let done = self.run_same_key_group(key, &group, bytes_left, &lease).await;
+                let done = self
+                    .run_same_key_group(key, &group, bytes_left, &lease)
+                    .await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
                 let bytes = all[before..].iter().map(Reply::memory_bytes).sum();
                 lease.grow(bytes);
@@ -210,10 +225,13 @@ impl RedisSession {
         check_key(&key)?;
         let database = self.selected_database().await?;
         let steps = self.to_key_commands(&database, group).await;
-        let receiver =
-            self.frontend
-                .key_queues
-                .submit(&self.caller, &database, Name::from_key(key), steps, None);
+        let receiver = self.frontend.key_queues.submit(
+            &self.caller,
+            &database,
+            Name::from_key(key),
+            steps,
+            None,
+        );
         Ok(await_replies(receiver).await.0?.unwrap_or_default())
     }
 
@@ -237,18 +255,28 @@ impl RedisSession {
         reply
     }
 
-    async fn check_batch_may_continue(&self, bytes_left: usize, lease: &ByteLease) -> Result<(), Reply> {
+    async fn check_batch_may_continue(
+        &self,
+        bytes_left: usize,
+        lease: &ByteLease,
+    ) -> Result<(), Reply> {
         if bytes_left == 0 {
             return Err(Reply::error(
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.frontend.await_reply_memory(&self.caller, lease).await?;
+        self.frontend
+            .await_reply_memory(&self.caller, lease)
+            .await?;
         self.check_may_continue()
     }
 
     /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.
-    async fn to_key_commands(&self, database: &Database, queued: &[QueuedCommand]) -> Vec<KeyCommand> {
+    async fn to_key_commands(
+        &self,
+        database: &Database,
+        queued: &[QueuedCommand],
+    ) -> Vec<KeyCommand> {
         let mut steps = Vec::with_capacity(queued.len());
         for QueuedCommand { command, argv, .. } in queued.iter().filter(|one| one.key.is_some()) {
             let step = self.to_key_command(database, command, &argv[1..]).await;

@@ -165,7 +165,14 @@ impl RedisFrontend {
     ) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
-            if self.host.buffers.responses.user_share(&caller.user).is_full() && holds() {
+            if self
+                .host
+                .buffers
+                .responses
+                .user_share(&caller.user)
+                .is_full()
+                && holds()
+            {
                 return;
             }
         }

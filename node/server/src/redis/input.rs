@@ -183,7 +183,10 @@ mod tests {
             disconnected.cancelled().await;
         };
         input.read_ahead_during(leave).await;
-        assert_eq!(read_to_end(&mut input).await, (sent[..].into(), InputEnd::Closed));
+        assert_eq!(
+            read_to_end(&mut input).await,
+            (sent[..].into(), InputEnd::Closed)
+        );
         assert_eq!(input.pool.used(), 0);
     }
 

@@ -15,8 +15,8 @@ use quorate_core::message::Principal;
 use quorate_redis::{
     Env,
     command::{CommandSpec, Flag, KeyCommand},
+    key_queue::{KeyQueue, Submission, TIMEOUT_MS, error_reply, run_atomically},
     plan::BucketKind,
-    key_queue::{KeyQueue, Submission, TIMEOUT_MS, run_atomically, error_reply},
     resp::Reply,
     value::KeyState,
 };
@@ -34,9 +34,9 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     caller::RedisCaller,
-    contention::{KeyAccess, AdvisoryLocks},
+    contention::{AdvisoryLocks, KeyAccess},
     outbox::{LeasedReplies, into_single_reply},
-    quotas::{Quotas, LongRunPermit, deadline, try_reserve_replies},
+    quotas::{LongRunPermit, Quotas, deadline, try_reserve_replies},
 };
 use crate::{
     host::Host,
@@ -143,7 +143,12 @@ struct QueueTable {
 }
 
 impl KeyQueues {
-    pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, bucket_names: Vec<String>, seed: u64) -> Self {
+    pub(super) fn new(
+        host: Arc<Host>,
+        tasks: TaskTracker,
+        bucket_names: Vec<String>,
+        seed: u64,
+    ) -> Self {
         let relay = host.clone();
         Self {
             request_permits: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
@@ -194,8 +199,8 @@ impl KeyQueues {
         if let Request::Put(write) | Request::Delete(write) = &mut request {
             write.guard = Some(WriteGuard::BucketId(queue_key.2));
         }
-        let step =
-            first.filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
+        let step = first
+            .filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
         loop {
             let again = step.map(|step| (step, request.clone()));
             let response = self.send_request(caller, request).await;
@@ -203,7 +208,9 @@ impl KeyQueues {
                 .as_ref()
                 .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
             match again {
-                Some((step, again)) if lacks_memory && self.may_wait_for_memory(queue_key, step) => {
+                Some((step, again))
+                    if lacks_memory && self.may_wait_for_memory(queue_key, step) =>
+                {
                     request = again;
                 }
                 Some(_) | None => return response,
@@ -216,7 +223,8 @@ impl KeyQueues {
     fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
         let inner = self.inner();
         let mut later = inner.submissions.get(queue_key).into_iter().flatten();
-        step.memory_deadline.is_some_and(|until| Instant::now() < until)
+        step.memory_deadline
+            .is_some_and(|until| Instant::now() < until)
             && !step.sender.is_closed()
             && !step.caller.disconnected.is_cancelled()
             && later.all(|job| job.waiter.caller.user == step.caller.user)
@@ -278,7 +286,9 @@ impl KeyQueues {
     ) -> Vec<oneshot::Receiver<LeasedReplies>> {
         let memory_deadline = Some(Instant::now() + STEP_MEMORY_WAIT);
         let (receivers, opened): (Vec<_>, Vec<_>) = steps
-            .map(|(name, step)| self.enqueue(caller, database, name, vec![step], None, memory_deadline))
+            .map(|(name, step)| {
+                self.enqueue(caller, database, name, vec![step], None, memory_deadline)
+            })
             .unzip();
         let mut opened = opened.into_iter().flatten().peekable();
         while opened.peek().is_some() {
@@ -330,9 +340,10 @@ impl KeyQueues {
             hash_map::Entry::Vacant(vacant) => {
                 let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode).with_reserve(
-                    |waiter: &mut ReplySender, bytes| try_reserve_replies(&mut waiter.lease, bytes),
-                );
+                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode)
+                    .with_reserve(|waiter: &mut ReplySender, bytes| {
+                        try_reserve_replies(&mut waiter.lease, bytes)
+                    });
                 vacant.insert(vec![job]);
                 return (receiver, Some((queue_key, queue)));
             }
@@ -576,7 +587,9 @@ impl KeyQueues {
             return Err(unexpected_response());
         };
         let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
-        let used = (0..).zip(&self.bucket_names).filter(|(_, name)| exists(name));
+        let used = (0..)
+            .zip(&self.bucket_names)
+            .filter(|(_, name)| exists(name));
         Ok(used.map(|(number, _)| number).collect())
     }
 

@@ -7,11 +7,12 @@ use quorate_client::Context;
 use quorate_core::{CursorScope, cursor_position, message::Role};
 use quorate_redis::{
     command::{
-        CommandSpec, DEL, ReplyJoin, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,
+        CommandSpec, DEL, KeyCommand, KeyspaceCommand, ReplyJoin, SMEMBERS, SetOperation, TYPE,
+        join,
     },
     glob::Glob,
+    key_queue::{TIMEOUT_MS, error_reply, key_siblings_error},
     plan::check_key,
-    key_queue::{TIMEOUT_MS, key_siblings_error, error_reply},
     resp::{Reply, argv_bytes},
 };
 use quorate_wire::{
@@ -97,7 +98,12 @@ impl RedisSession {
             }
             KeyspaceCommand::FlushDb => self.flush_database(&database).await,
             KeyspaceCommand::FlushAll => {
-                for number in self.frontend.key_queues.existing_databases(&self.caller).await? {
+                for number in self
+                    .frontend
+                    .key_queues
+                    .existing_databases(&self.caller)
+                    .await?
+                {
                     let database = self.database_by_number(number, Role::Write).await?;
                     self.flush_database(&database).await?;
                 }
@@ -155,7 +161,11 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let response = self.frontend.key_queues.send_request(&self.caller, request).await;
+        let response = self
+            .frontend
+            .key_queues
+            .send_request(&self.caller, request)
+            .await;
         let Response::Keys(mut reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
@@ -382,7 +392,8 @@ impl RedisSession {
             // many records.
             loop {
                 let page = self.list_key_page(database, from, PAGE_KEYS_MAX).await?;
-                let any = usize::try_from(random_token % page.keys.len().max(1) as u64).unwrap_or(0);
+                let any =
+                    usize::try_from(random_token % page.keys.len().max(1) as u64).unwrap_or(0);
                 match (page.keys.get(any), page.next_token) {
                     (Some(key), _) => return Ok(Reply::Bulk(key.clone())),
                     (None, 0) => break,
@@ -438,7 +449,11 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let response = self.frontend.key_queues.send_request(&self.caller, get).await;
+        let response = self
+            .frontend
+            .key_queues
+            .send_request(&self.caller, get)
+            .await;
         let Response::Got(reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
@@ -551,7 +566,9 @@ impl RedisSession {
                 .frontend
                 .key_queues
                 .quotas
-                .run_blocking(&self.caller.user, move || operation.apply(sets, members_max));
+                .run_blocking(&self.caller.user, move || {
+                    operation.apply(sets, members_max)
+                });
             sets = vec![combined.await?];
             self.frontend.check_reply_size(sets[0].memory_bytes())?;
         }

@@ -104,8 +104,8 @@ impl Quotas {
             // Runs that kept their memory while they wait for more would block each other.
             *lease = caller.reply_pool.charge(0);
             let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
-            *lease =
-                reserved.ok_or_else(|| reject_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
+            *lease = reserved
+                .ok_or_else(|| reject_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
         }
         if !is_slow {
             return Ok(None);

@@ -32,7 +32,7 @@ use crate::{
     access::Port,
     host::{
         Host,
-        service_status::{ServiceStatus, ServiceStage},
+        service_status::{ServiceStage, ServiceStatus},
     },
     net::{
         address::OwnAddress,
@@ -196,7 +196,9 @@ impl Readiness {
                 Ok(open) => *listener = Some(open),
                 Err(error) => {
                     tracing::warn!(%error, "the port for Redis clients cannot be opened again; retrying");
-                    self.stop.run_until_cancelled(sleep(LISTEN_RETRY_DELAY)).await?;
+                    self.stop
+                        .run_until_cancelled(sleep(LISTEN_RETRY_DELAY))
+                        .await?;
                 }
             }
         }

@@ -16,7 +16,7 @@ use quorate_redis::{
     command::{CommandSpec, KeyCommand, ScriptSource},
     key_queue::error_reply,
     resp::{ARGUMENT_BYTES_MAX, Reply},
-    script::{ScriptCall, Script, sha_of},
+    script::{Script, ScriptCall, sha_of},
 };
 
 use super::{
@@ -83,7 +83,9 @@ impl SlowScriptTime {
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
             // A run in its first time slice counts its CPU time, which a busy machine does not stretch.
             let took = match first_slice {
-                Some(first_slice) if first_slice.has_passed() => began.elapsed().min(FIRST_TIME_SLICE),
+                Some(first_slice) if first_slice.has_passed() => {
+                    began.elapsed().min(FIRST_TIME_SLICE)
+                }
                 Some(_) => Duration::ZERO,
                 None => began.elapsed(),
             };
@@ -193,7 +195,9 @@ impl Scripts {
         let is_flush_mode =
             |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
-            (b"load", [source]) => Ok(Reply::text(self.get_or_compile(keys, user, source).await?.sha())),
+            (b"load", [source]) => Ok(Reply::text(
+                self.get_or_compile(keys, user, source).await?.sha(),
+            )),
             (b"exists", shas @ [_, ..]) => {
                 let known = shas
                     .iter()

@@ -1,7 +1,7 @@
 //! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
 
 use bytes::Bytes;
-use quorate_redis::{glob::Glob, clock_unsynced, resp::Reply};
+use quorate_redis::{clock_unsynced, glob::Glob, resp::Reply};
 
 use super::{frontend::RedisFrontend, info::REDIS_VERSION};
 
@@ -166,7 +166,9 @@ pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
         (b"set", [name, value]) => {
             let name = truncate_arg(name).to_lowercase();
             let is_unchanged = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
-            if SETTINGS.iter().any(is_unchanged) || ENCODING_SETTINGS.iter().any(|part| name.contains(part)) {
+            if SETTINGS.iter().any(is_unchanged)
+                || ENCODING_SETTINGS.iter().any(|part| name.contains(part))
+            {
                 return Ok(Reply::OK);
             }
             let message =

@@ -10,9 +10,9 @@ use quorate_core::{
 };
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, find},
-    plan::{Steps, check_key},
     key_queue::error_reply,
-    resp::{Reply, Argv, deep_copy, argv_bytes},
+    plan::{Steps, check_key},
+    resp::{Argv, Reply, argv_bytes, deep_copy},
 };
 use quorate_wire::Name;
 use tokio::{
@@ -22,21 +22,21 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    server_commands::{self, ClientState},
+    authorization,
     caller::{RedisCaller, client_gone_error},
     frontend::RedisFrontend,
     key_queues::Database,
+    outbox::{Disconnect, LeasedReplies, Outbox, PendingReply, StallCounter, await_single_reply},
     pipeline_order::KeyFootprint,
-    outbox::{Disconnect, Outbox, LeasedReplies, PendingReply, StallCounter, await_single_reply},
     pubsub::Subscriber,
-    authorization,
     scripts::SlowScriptTime,
+    server_commands::{self, ClientState},
     transaction::{QueuedBytes, Transaction, WatchState},
 };
 use crate::{
     access::{
         ConnectionHandle,
-        transport::{TLS_REQUIRED_MESSAGE, TLS_ADVICE, Transport},
+        transport::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, Transport},
     },
     config::{REDIS_DATABASES, RedisPipeline},
     memory::pool::SMALL_LEASE_BYTES,
@@ -151,8 +151,7 @@ impl RedisSession {
             return Err(Disconnect);
         }
         self.frontend.stats.count_command();
-        let command = match find(&argv).and_then(|command| self.authorize_command(command, &argv))
-        {
+        let command = match find(&argv).and_then(|command| self.authorize_command(command, &argv)) {
             Ok(command) => command,
             Err(rejection) => {
                 self.audit_rejection(&argv, &rejection);
@@ -182,7 +181,9 @@ impl RedisSession {
             }
             return Ok(());
         }
-        if matches!(command.handler, Handler::Pop(_)) && argv_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX {
+        if matches!(command.handler, Handler::Pop(_))
+            && argv_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX
+        {
             argv = deep_copy(&argv);
         }
         self.await_predecessors(command, &argv).await?;
@@ -387,7 +388,8 @@ impl RedisSession {
             .await?;
         Ok((
             call.keys.first().cloned(),
-            self.slow_script_time.script_command(self.caller.clone(), call),
+            self.slow_script_time
+                .script_command(self.caller.clone(), call),
         ))
     }
 
@@ -432,11 +434,14 @@ impl RedisSession {
         // Steps start in groups, which share messages and syncs: once half of the last ones have ended.
         let mut refill_at = 0;
         loop {
-            let width = (self.frontend.pipeline_window() / COMMAND_OVERHEAD_BYTES).min(CONCURRENT_STEPS_MAX);
+            let width = (self.frontend.pipeline_window() / COMMAND_OVERHEAD_BYTES)
+                .min(CONCURRENT_STEPS_MAX);
             if !has_failed && receivers.len() <= refill_at && steps.len() > 0 {
                 let target = width.min(receivers.len() + steps.len());
                 let lacking = target.saturating_sub(UNMETERED_STEPS + permits.len());
-                permits.extend((0..lacking).map_while(|_| self.frontend.step_permits.try_acquire().ok()));
+                permits.extend(
+                    (0..lacking).map_while(|_| self.frontend.step_permits.try_acquire().ok()),
+                );
                 let count = target
                     .min(UNMETERED_STEPS + permits.len())
                     .saturating_sub(receivers.len());
@@ -444,11 +449,11 @@ impl RedisSession {
                     .by_ref()
                     .take(count)
                     .inspect(|(_, step)| writes |= step.writes);
-                receivers.extend(
-                    self.frontend
-                        .key_queues
-                        .submit_many(&self.caller, database, group),
-                );
+                receivers.extend(self.frontend.key_queues.submit_many(
+                    &self.caller,
+                    database,
+                    group,
+                ));
                 refill_at = receivers.len() / 2;
             }
             permits.truncate(receivers.len().saturating_sub(UNMETERED_STEPS));
@@ -461,7 +466,8 @@ impl RedisSession {
                 }
                 return replies;
             };
-            let holds = || SMALL_LEASE_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
+            let holds =
+                || SMALL_LEASE_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
             let reply = tokio::select! {
                 biased;
                 reply = await_single_reply(oldest) => reply,
@@ -607,7 +613,12 @@ impl RedisSession {
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
-        caller.reply_pool = self.frontend.key_queues.quotas.reply_pool.user_share(&principal.name);
+        caller.reply_pool = self
+            .frontend
+            .key_queues
+            .quotas
+            .reply_pool
+            .user_share(&principal.name);
         self.user = Some(principal);
         Ok(Reply::OK)
     }

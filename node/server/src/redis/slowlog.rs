@@ -26,7 +26,11 @@ pub(super) async fn on_slowlog(
         (b"get", [count]) => String::from_utf8_lossy(count)
             .parse()
             .map_err(|_| Reply::error("count should be greater than or equal to -1"))?,
-        (b"len", []) => return Ok(Reply::count(fetch_slow_requests(frontend, user).await?.len())),
+        (b"len", []) => {
+            return Ok(Reply::count(
+                fetch_slow_requests(frontend, user).await?.len(),
+            ));
+        }
         (b"reset", []) => {
             let now_ms = frontend.host.clock.now().wall_ms;
             frontend.slowlog_reset_ms.store(now_ms, Ordering::Relaxed);

@@ -96,7 +96,10 @@ pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Rep
     match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"slots", []) => Ok(slots_reply(&serving_nodes(frontend)?)),
         (b"shards", []) => Ok(shards_reply(&serving_nodes(frontend)?)),
-        (b"nodes", []) => Ok(Reply::text(cluster_nodes_text(&serving_nodes(frontend)?, epoch))),
+        (b"nodes", []) => Ok(Reply::text(cluster_nodes_text(
+            &serving_nodes(frontend)?,
+            epoch,
+        ))),
         (b"info", []) => {
             let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::text(cluster_info(count, epoch)))

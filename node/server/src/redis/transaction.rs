@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler},
-    resp::{Reply, Argv, deep_copy, argv_bytes},
+    resp::{Argv, Reply, argv_bytes, deep_copy},
 };
 
 use crate::{config::RedisMulti, memory::pool::SMALL_LEASE_BYTES};
@@ -123,12 +123,9 @@ impl Transaction {
             }
         }
         self.bytes.total += bytes + QUEUED_OVERHEAD_BYTES;
-        self.bytes.small_commands += QUEUED_OVERHEAD_BYTES + if bytes <= SMALL_LEASE_BYTES { bytes } else { 0 };
-        self.queued.push(QueuedCommand {
-            command,
-            argv,
-            key,
-        });
+        self.bytes.small_commands +=
+            QUEUED_OVERHEAD_BYTES + if bytes <= SMALL_LEASE_BYTES { bytes } else { 0 };
+        self.queued.push(QueuedCommand { command, argv, key });
         Ok(())
     }
 }
@@ -172,7 +169,10 @@ mod tests {
         ] {
             let rejection = queue(batch, &WatchState::Unwatched, RedisMulti::Reject).unwrap_err();
             assert!(rejection.contains("redis_multi") && !rejection.contains("CROSSSLOT"));
-            assert_eq!(queue(batch, &WatchState::Unwatched, RedisMulti::InOrder), Ok(true));
+            assert_eq!(
+                queue(batch, &WatchState::Unwatched, RedisMulti::InOrder),
+                Ok(true)
+            );
             assert!(
                 queue(batch, &watch, RedisMulti::InOrder)
                     .unwrap_err()

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Not};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
 use quorate_wire::{
-    AgreementReport, Conflicts, ContentType, Explanation, QueryItem, GetReply, Name, QuerySource,
+    AgreementReport, Conflicts, ContentType, Explanation, GetReply, Name, QueryItem, QuerySource,
     Version, WriteReply,
 };
 use schemars::JsonSchema;

@@ -21,7 +21,11 @@ pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
     let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full(name, free)));
     if node.certificate_expires != 0 {
         let subject = format!("a certificate of {name}");
-        all.extend(expiry_warning(&subject, node.certificate_expires, RENEW_ADVICE));
+        all.extend(expiry_warning(
+            &subject,
+            node.certificate_expires,
+            RENEW_ADVICE,
+        ));
     }
     all
 }
@@ -55,7 +59,10 @@ pub(crate) fn expiry_warning(subject: &str, end: u64, remedy: &str) -> Option<No
 }
 
 /// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.
-fn matching_node_names(ring: &RingStatus, matches: impl Fn(&TransferRow) -> bool) -> Option<String> {
+fn matching_node_names(
+    ring: &RingStatus,
+    matches: impl Fn(&TransferRow) -> bool,
+) -> Option<String> {
     let rows = ring.transfers.iter().filter(|row| matches(row));
     let names: Vec<&str> = rows.map(|row| row.node.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))

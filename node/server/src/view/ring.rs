@@ -313,7 +313,9 @@ mod tests {
         );
         let switched = under_way.switch_reads(uuid);
         assert_eq!(moving_partitions(&switched, &[Placement::new(1)]), before);
-        assert!(moving_partitions(&switched.complete_change(uuid), &[Placement::new(1)]).is_empty());
+        assert!(
+            moving_partitions(&switched.complete_change(uuid), &[Placement::new(1)]).is_empty()
+        );
     }
 
     #[test]

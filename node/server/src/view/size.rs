@@ -61,7 +61,8 @@ impl SizeView {
         let seen = [collections.len(), listed.len()].map(|count| count as u64);
         // The last collection may be cut off, so an estimate uses only what lies before it.
         let whole_items = listed.len() - collections.last().map_or(0, |last| last.len());
-        let is_representative = collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
+        let is_representative =
+            collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
         let ([keys, items], accuracy) = match last_token {
             // An item without a digest has too many damaged copies, and may not exist.
             None if listed.iter().any(|item| item.digest.is_none()) => (seen, Accuracy::Estimate),

@@ -161,7 +161,10 @@ mod tests {
         ];
         assert_eq!(sizes.map(format_size), expected);
         let times = [59, 61, 3_660, 90_000];
-        assert_eq!(times.map(format_duration), ["59s", "1m01s", "1h01m", "1d01h"]);
+        assert_eq!(
+            times.map(format_duration),
+            ["59s", "1m01s", "1h01m", "1d01h"]
+        );
     }
 
     #[test]

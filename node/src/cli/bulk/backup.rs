@@ -31,14 +31,14 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, raw};
 use quorate_ring::Token;
-use quorate_server::view::text::{rfc3339, format_size};
+use quorate_server::view::text::{format_size, rfc3339};
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
     encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
-    manifest::{BucketBackup, Manifest, ResumePoint, BaseBackupRef},
+    manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
     read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
     totals::BackupTotals,
     write::BucketWriter,
@@ -138,7 +138,10 @@ impl BackupArgs {
             return self.inspect(out);
         };
         let began = Instant::now();
-        let keys = Arc::new(BackupKeys::from_args(&self.recipients, &self.chain.identity)?);
+        let keys = Arc::new(BackupKeys::from_args(
+            &self.recipients,
+            &self.chain.identity,
+        )?);
         if keys.decrypts() && !keys.encrypts() {
             return Err(Failure::usage(
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",
@@ -251,7 +254,8 @@ impl BackupArgs {
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since = since.map(|since| BaseBackupRef::new(folder, &Folder::open(since, &folder.keys)?));
+        let since =
+            since.map(|since| BaseBackupRef::new(folder, &Folder::open(since, &folder.keys)?));
         let other = if manifest.cluster != Manifest::cluster_of(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
@@ -408,7 +412,9 @@ impl BucketCopy {
                 settings
             }
         };
-        let next = manifest.bucket(&name).and_then(|part| part.resume_at.as_ref());
+        let next = manifest
+            .bucket(&name)
+            .and_then(|part| part.resume_at.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let seed = manifest.seed;
         let base = self
@@ -427,11 +433,13 @@ impl BucketCopy {
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
+        let mut source =
+            BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
         if let Some(chain) = &*base_chain {
             source = source.skip_unchanged(Box::new(chain.summary_lookup(&name)));
             if let Some((changed, _)) = changed {
-                let listing = changed_keys::listing(chain, &settings, bucket_id(&settings)?, changed);
+                let listing =
+                    changed_keys::listing(chain, &settings, bucket_id(&settings)?, changed);
                 source = source.with_known_keys(Box::new(listing));
             }
         }
@@ -473,7 +481,10 @@ impl BucketCopy {
         mut pages: mpsc::Receiver<ValuePage>,
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
-        let base_chain = self.base_chain.iter().flat_map(|chain| chain.index_entries(name));
+        let base_chain = self
+            .base_chain
+            .iter()
+            .flat_map(|chain| chain.index_entries(name));
         let mut writer = BucketWriter::new(
             &self.folder,
             &mut manifest,

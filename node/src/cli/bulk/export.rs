@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{
-    record::{BulkRecord, BucketScan, check_same_bucket},
+    record::{BucketScan, BulkRecord, check_same_bucket},
     tally::BulkTally,
 };
 use crate::cli::{

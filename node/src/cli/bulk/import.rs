@@ -12,15 +12,15 @@
 //! The keys of a snapshot of Redis are written like the lines of an export.
 
 mod counter_value;
+mod detect;
 mod dispatch;
-mod skipped_entries;
 mod lines;
 mod numbers;
-mod row_checks;
 mod redis_snapshot;
-mod detect;
-mod swap;
+mod row_checks;
 mod row_parser;
+mod skipped_entries;
+mod swap;
 mod worker;
 
 use std::{
@@ -41,9 +41,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::{
-    skipped_entries::SkippedEntries,
     lines::{LineFormat, LineReader, LineResult, unzipped},
     redis_snapshot::{SnapshotFile, in_thread},
+    skipped_entries::SkippedEntries,
     worker::{ImportWorker, LineSource},
 };
 use super::{
@@ -333,8 +333,7 @@ impl ImportRun<'_> {
             number_columns: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
-        let lacks_sort_keys =
-            self.bucket.sorted && self.args.sort.is_none() && !lines.is_export();
+        let lacks_sort_keys = self.bucket.sorted && self.args.sort.is_none() && !lines.is_export();
         let mut source = LineSource::Values;
         if lines.is_export() {
             source = LineSource::Export;
@@ -472,7 +471,11 @@ impl ImportRun<'_> {
             .then_some(ErrorCode::InvalidArgument);
         let code = failures.first().map(|failure| failure.code).or(incomplete);
         let exit_code = code.map_or(0, ErrorCode::exit_code);
-        ImportReport { json, text, exit_code }
+        ImportReport {
+            json,
+            text,
+            exit_code,
+        }
     }
 
     fn report_lines(&self) -> ImportReport {
@@ -525,6 +528,10 @@ impl ImportRun<'_> {
         if (failures.len() as u64) < failed {
             text.push(format!("  and {} more", failed - failures.len() as u64));
         }
-        ImportReport { json, text, exit_code }
+        ImportReport {
+            json,
+            text,
+            exit_code,
+        }
     }
 }

@@ -65,7 +65,9 @@ async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option
             done = now;
             advanced_at = Instant::now();
         }
-        let last_error = tally.last_error().filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
+        let last_error = tally
+            .last_error()
+            .filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
         let text = progress_text(done, unit, began.elapsed(), last_error.as_deref());
         if !bar.is_hidden() {
             if let Some((position, length)) = completion() {

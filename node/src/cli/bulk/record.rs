@@ -1,15 +1,15 @@
 //! Records (keys with all their values): their JSON lines, and reading and writing them in bulk.
 
-mod writer;
 mod json_line;
-mod scan;
 mod parallel_listing;
+mod scan;
+mod writer;
 
 pub(crate) use self::{
-    writer::{
-        WritePurpose, RecordResult, RecordWriter, RestoreStart, parse_counter, counter::CounterExpiry,
-        restore_request,
-    },
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
-    scan::{ValueSummary, BucketScan, ValuePage, bucket_id, check_same_bucket},
+    scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_same_bucket},
+    writer::{
+        RecordResult, RecordWriter, RestoreStart, WritePurpose, counter::CounterExpiry,
+        parse_counter, restore_request,
+    },
 };

@@ -43,7 +43,8 @@ impl<'a> Backoff<'a> {
         let is_retryable = matches!(
             code,
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
-        ) || (code == ErrorCode::Internal && self.internal_errors < INTERNAL_ERRORS_MAX);
+        ) || (code == ErrorCode::Internal
+            && self.internal_errors < INTERNAL_ERRORS_MAX);
         if is_retryable {
             self.pause(failure).await
         } else {

@@ -7,7 +7,7 @@
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_client::{Client, OpId, Put, raw};
 use quorate_ring::{Partition, Ring, Token};
-use quorate_wire::{BucketInfo, ErrorCode, Mode, Name, BATCH_WRITES_MAX, BatchWriteOutcome};
+use quorate_wire::{BATCH_WRITES_MAX, BatchWriteOutcome, BucketInfo, ErrorCode, Mode, Name};
 
 use super::tally::BulkTally;
 
@@ -118,7 +118,11 @@ impl BatchWriter<'_> {
     }
 
     /// Returns the positions of the items of each page. The keys of a page have the same replicas.
-    fn group_by_replicas(&self, ring: &Ring, candidates: Vec<BatchCandidate<'_>>) -> Vec<Vec<usize>> {
+    fn group_by_replicas(
+        &self,
+        ring: &Ring,
+        candidates: Vec<BatchCandidate<'_>>,
+    ) -> Vec<Vec<usize>> {
         let replicas: Vec<_> = (0..ring.partitions().count())
             .map(|partition| {
                 let mut nodes = ring

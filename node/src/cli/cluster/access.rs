@@ -130,7 +130,11 @@ fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
 /// Returns a warning if revoking this name may miss what is meant. Refuses an id, unless `is_confirmed`.
 ///
 /// An unknown name is no error, because the cluster does not know which credentials exist.
-async fn check_name(client: &Client, name: &str, is_confirmed: bool) -> Result<Option<String>, Failure> {
+async fn check_name(
+    client: &Client,
+    name: &str,
+    is_confirmed: bool,
+) -> Result<Option<String>, Failure> {
     if !is_confirmed
         && name
             .parse::<CredentialId>()
@@ -315,10 +319,13 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
     json["in_use"] = json!(reply.in_use);
     json["silent"] = json!(reply.unconfirmed);
     out.print(json, || {
-        let grants = rules
-            .grants
-            .iter()
-            .map(|(user, grant)| [user.clone(), comma_list(&grant.write), comma_list(&grant.read)]);
+        let grants = rules.grants.iter().map(|(user, grant)| {
+            [
+                user.clone(),
+                comma_list(&grant.write),
+                comma_list(&grant.read),
+            ]
+        });
         let mut lines = table(["GRANTED TO", "WRITE", "READ"].map(Left), grants);
         let users: Vec<_> = rules.revoked_users.iter().cloned().collect();
         let ids: Vec<_> = rules
@@ -357,7 +364,10 @@ fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
         ];
         lines.extend(table(columns.map(Left), in_use));
         if !reply.unconfirmed.is_empty() {
-            lines.push(format!("no response from {}", comma_list(&reply.unconfirmed)));
+            lines.push(format!(
+                "no response from {}",
+                comma_list(&reply.unconfirmed)
+            ));
         }
         lines
     })

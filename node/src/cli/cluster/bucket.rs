@@ -7,7 +7,7 @@ use quorate_ring::Target;
 use quorate_server::view::{
     self,
     cluster::{BucketView, BucketsView},
-    text::{format_duration, parse_duration, parse_size, format_size},
+    text::{format_duration, format_size, parse_duration, parse_size},
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
@@ -165,9 +165,9 @@ impl From<&BucketArgs> for BucketOptions {
             sloppy: settings.sloppy,
             mode: settings.mode,
             sorted: settings.sorted.then_some(true),
-            feed_ms: settings
-                .feed
-                .map(|retained| u64::try_from(retained.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
+            feed_ms: settings.feed.map(|retained| {
+                u64::try_from(retained.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
+            }),
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
@@ -185,8 +185,8 @@ fn bucket_line(bucket: &BucketInfo) -> String {
         .collect();
     let indexes = (!names.is_empty()).then(|| format!(" indexes={}", names.join(",")));
     let sorted = if bucket.sorted { " sorted" } else { "" };
-    let feed =
-        (bucket.feed_ms > 0).then(|| format!(" feed={}", format_duration(bucket.feed_ms.div_ceil(1_000))));
+    let feed = (bucket.feed_ms > 0)
+        .then(|| format!(" feed={}", format_duration(bucket.feed_ms.div_ceil(1_000))));
     settings_line(bucket) + sorted + &feed.unwrap_or_default() + &indexes.unwrap_or_default()
 }
 
@@ -200,13 +200,20 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
         ));
     }
     for retained in bucket.kept() {
-        let purpose = if retained.previous { " for a rollback" } else { "" };
+        let purpose = if retained.previous {
+            " for a rollback"
+        } else {
+            ""
+        };
         let end = if retained.may_have_late_writes {
             "you run `bucket free`, because it may contain late writes"
         } else {
             "the next swap"
         };
-        lines.push(format!("  {}: kept{purpose} until {end}", retained.contents));
+        lines.push(format!(
+            "  {}: kept{purpose} until {end}",
+            retained.contents
+        ));
     }
     lines
 }

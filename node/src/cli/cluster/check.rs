@@ -53,7 +53,8 @@ impl<'a> StateAfterStop<'a> {
             let nodes = status.nodes.iter().filter(|node| matches(node));
             nodes.map(|node| node.name.clone()).collect()
         };
-        let mut unavailable = names(&|node| is_absent(node) || conditions(node).iter().any(excludes_from_quorum));
+        let mut unavailable =
+            names(&|node| is_absent(node) || conditions(node).iter().any(excludes_from_quorum));
         unavailable.extend(down.iter().cloned());
         Self {
             ring,
@@ -160,7 +161,9 @@ struct BucketAvailability {
 
 impl BucketAvailability {
     fn of(bucket: BucketInfo, site: &str, after: &StateAfterStop<'_>) -> Self {
-        let serving = after.ring.serving_owners(Partition(0), bucket.placement(), site);
+        let serving = after
+            .ring
+            .serving_owners(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.mode != Mode::Strong);
         let near = serving
             .iter()
@@ -332,7 +335,8 @@ fn warnings(
             "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
              changed"
         ));
-        let spans_sites = |bucket: &&BucketInfo| after.ring.site_counts(bucket.placement()).count() > 1;
+        let spans_sites =
+            |bucket: &&BucketInfo| after.ring.site_counts(bucket.placement()).count() > 1;
         let strong = buckets.iter().filter(|bucket| bucket.mode == Mode::Strong);
         warnings.extend(strong.filter(spans_sites).map(|bucket| {
             format!(
@@ -491,7 +495,11 @@ mod tests {
         }
     }
 
-    fn after_stop<'a>(ring: &'a Ring, unavailable: &[&str], rebuilding: &[&str]) -> StateAfterStop<'a> {
+    fn after_stop<'a>(
+        ring: &'a Ring,
+        unavailable: &[&str],
+        rebuilding: &[&str],
+    ) -> StateAfterStop<'a> {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         StateAfterStop {
             ring,
@@ -504,14 +512,29 @@ mod tests {
     #[test]
     fn quorum_survives_stopping_one_of_three_but_not_two() {
         let ring = ring(3);
-        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &[]));
+        let left =
+            BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &[]));
         assert_eq!(
-            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
+            (
+                left.min_replicas,
+                left.unreadable,
+                left.unwritable,
+                left.unwritable_sloppy
+            ),
             (2, 0, 0, 0)
         );
-        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1", "n2"], &[]));
+        let left = BucketAvailability::of(
+            bucket(true, 0),
+            "main",
+            &after_stop(&ring, &["n1", "n2"], &[]),
+        );
         assert_eq!(
-            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
+            (
+                left.min_replicas,
+                left.unreadable,
+                left.unwritable,
+                left.unwritable_sloppy
+            ),
             (1, 16, 16, 16)
         );
     }
@@ -519,7 +542,11 @@ mod tests {
     #[test]
     fn rebuilding_node_counts_only_for_writes() {
         let ring = ring(3);
-        let left = BucketAvailability::of(bucket(true, 0), "main", &after_stop(&ring, &["n1"], &["n2"]));
+        let left = BucketAvailability::of(
+            bucket(true, 0),
+            "main",
+            &after_stop(&ring, &["n1"], &["n2"]),
+        );
         assert_eq!((left.unreadable, left.unwritable), (16, 0));
     }
 
@@ -528,7 +555,12 @@ mod tests {
         let ring = ring(6);
         let unavailable = ["n1", "n2"];
         let lost = |sloppy, pw| {
-            BucketAvailability::of(bucket(sloppy, pw), "main", &after_stop(&ring, &unavailable, &[])).unwritable_sloppy
+            BucketAvailability::of(
+                bucket(sloppy, pw),
+                "main",
+                &after_stop(&ring, &unavailable, &[]),
+            )
+            .unwritable_sloppy
         };
         assert_eq!(lost(true, 0), 0);
         assert!(lost(true, 2) > 0);
@@ -580,8 +612,9 @@ mod tests {
             ..ClusterStatus::default()
         };
         let down = ["n1".to_owned()];
-        let count =
-            |status: &ClusterStatus| stop_blockers(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len();
+        let count = |status: &ClusterStatus| {
+            stop_blockers(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
+        };
         assert_eq!(count(&status), 0);
         status.nodes[0].hints_held = 1;
         status.nodes[1].hints_owed = 2;

@@ -91,13 +91,9 @@ fn running_builds<'a>(status: &'a ClusterStatus, bucket: &str, index: &str) -> V
 }
 
 fn build_state(builds: &[NodeBuild<'_>]) -> String {
-    let each = builds.iter().map(|build| {
-        format!(
-            "{} {} %",
-            build.node,
-            build.progress.millionths / 10_000
-        )
-    });
+    let each = builds
+        .iter()
+        .map(|build| format!("{} {} %", build.node, build.progress.millionths / 10_000));
     match each.collect::<Vec<_>>().join(", ") {
         none if none.is_empty() => "built".to_owned(),
         some => format!("building: {some}"),
@@ -270,9 +266,7 @@ async fn wait(
         }
         notes.report_jobs(
             &reason,
-            builds
-                .iter()
-                .map(|build| (build.node, build.progress)),
+            builds.iter().map(|build| (build.node, build.progress)),
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }

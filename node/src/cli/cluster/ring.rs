@@ -332,7 +332,11 @@ impl TransfersArgs {
             let lines = transfers_lines(&status);
             let view = TransfersView::new(&status);
             let is_done = !self.watch || is_change_complete(&status);
-            if !is_done && out.format() == OutputFormat::Json && !out.is_captured() && lines != printed {
+            if !is_done
+                && out.format() == OutputFormat::Json
+                && !out.is_captured()
+                && lines != printed
+            {
                 out.print(&view, Vec::new)?;
             }
             match &mut screen {

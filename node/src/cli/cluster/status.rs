@@ -16,7 +16,7 @@ use quorate_wire::{
     ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
 };
 
-use super::{finalize, ca_rotation::mixed_ca_warning};
+use super::{ca_rotation::mixed_ca_warning, finalize};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -203,7 +203,8 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
         .filter(|node| node.state == NodeState::Down)
         .count();
     let most_down = 2 * down > nodes.len();
-    let warnings = about_each(&|node| node_warnings(node, most_down || lost.contains(&node.site.as_str())));
+    let warnings =
+        about_each(&|node| node_warnings(node, most_down || lost.contains(&node.site.as_str())));
     let warnings = warnings.into_iter().chain(lost.iter().map(|site| {
         format!(
             "site {site} is down or unreachable from here. To see the impact: quorate cluster \

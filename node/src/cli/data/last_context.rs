@@ -49,7 +49,11 @@ pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &SavedCo
 }
 
 /// Returns the context of the last answer about a key, or `None` if the key did not exist.
-pub(crate) fn read_saved(client: &Client, bucket: &str, key: &Name) -> Result<Option<Context>, Failure> {
+pub(crate) fn read_saved(
+    client: &Client,
+    bucket: &str,
+    key: &Name,
+) -> Result<Option<Context>, Failure> {
     let path = state_dir().map(|dir| dir.join("contexts"));
     let text = path.and_then(|path| fs::read_to_string(path).ok());
     let found = find(
@@ -61,7 +65,9 @@ pub(crate) fn read_saved(client: &Client, bucket: &str, key: &Name) -> Result<Op
     let why = match found {
         Ok(SavedContext::Complete(context)) => return Ok(Some(context)),
         Ok(SavedContext::KeyAbsent) => return Ok(None),
-        Ok(SavedContext::UnseenSiblings) => format!("key {shown} has values that you have not read yet"),
+        Ok(SavedContext::UnseenSiblings) => {
+            format!("key {shown} has values that you have not read yet")
+        }
         Err(NoContext::NotSaved) => format!("no context is saved for key {shown}"),
         Err(NoContext::OtherCluster) => {
             format!("the saved context for key {shown} belongs to another cluster")
@@ -120,7 +126,9 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<SavedContext, NoContext
             Some("part") => Ok(SavedContext::UnseenSiblings),
             text => {
                 let context = text.and_then(|text| Context::from_text(text).ok());
-                context.map(SavedContext::Complete).ok_or(NoContext::NotSaved)
+                context
+                    .map(SavedContext::Complete)
+                    .ok_or(NoContext::NotSaved)
             }
         };
     }

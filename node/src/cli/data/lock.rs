@@ -13,7 +13,7 @@ use tokio::{
     time::sleep,
 };
 
-use self::watchdog::{LockedCommand, ExitReport, Watchdog};
+use self::watchdog::{ExitReport, LockedCommand, Watchdog};
 use crate::cli::{
     failure::Failure,
     terminal::{

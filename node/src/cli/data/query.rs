@@ -7,7 +7,7 @@ use std::{
 
 use quorate_client::{Client, Cursor, Query, raw};
 use quorate_server::view::{data::ItemView, text::format_value};
-use quorate_wire::{QueryItem, Name, QuerySource};
+use quorate_wire::{Name, QueryItem, QuerySource};
 use serde::Serialize;
 use serde_json::json;
 
@@ -204,7 +204,12 @@ impl QueryArgs {
     }
 
     /// Prints the items page by page, or their number.
-    async fn print(&self, mut query: Query, source: &QuerySource, out: &mut Out) -> Result<(), Failure> {
+    async fn print(
+        &self,
+        mut query: Query,
+        source: &QuerySource,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
         let limit = self.limit.unwrap_or(u64::MAX);
         let mut progress = Progress::new("counted");
         let mut count = 0;

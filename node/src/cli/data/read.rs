@@ -10,9 +10,9 @@ use quorate_server::view::{
 use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
+    key_args::KeyArgs,
     last_context::{self, SavedContext, parse_context},
     text_output::{context_line, get_reply_lines},
-    key_args::KeyArgs,
 };
 use crate::cli::{
     bulk::record::check_same_bucket,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_server::view::text::{hex, rfc3339, format_value};
+use quorate_server::view::text::{format_value, hex, rfc3339};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
 use crate::cli::terminal::quoting::{program, quote, show_conflicts};

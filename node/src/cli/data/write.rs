@@ -7,9 +7,9 @@ use quorate_server::view::{data::WriteView, text::parse_duration};
 use quorate_wire::{ContentType, Name};
 
 use super::{
+    key_args::KeyArgs,
     last_context::{self, SavedContext, parse_context},
     text_output::{context_line, value_lines, write_reply_lines},
-    key_args::KeyArgs,
     write_options::{WriteOptions, send},
 };
 use crate::cli::{
@@ -128,7 +128,8 @@ impl RenewArgs {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.name(&self.encoding)?;
         let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
-        let (renew, _) = (self.options).apply(renew, |text| parse_context(text, client, bucket, key))?;
+        let (renew, _) =
+            (self.options).apply(renew, |text| parse_context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
         // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
         let seen = if written.unread_context.is_some() {
@@ -235,7 +236,8 @@ impl IncrementArgs {
         let written = send(write, self.op_id, " --retry").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
-            sum.chain(write_reply_lines(bucket, key, &written)).collect()
+            sum.chain(write_reply_lines(bucket, key, &written))
+                .collect()
         })
     }
 }

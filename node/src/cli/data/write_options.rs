@@ -132,7 +132,9 @@ impl WriteOptions {
         } else {
             None
         };
-        let planned = info.as_ref().map(|info| raw::with_bucket_guard(client, info));
+        let planned = info
+            .as_ref()
+            .map(|info| raw::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
         // This command reads the key itself, so that an error can name the context.
         let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
@@ -149,7 +151,8 @@ impl WriteOptions {
                 Failure::new(ErrorCode::NotFound, message)
             })
         })?;
-        let has_context = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
+        let has_context =
+            self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
         // Only with this mark does the node read a document. Some other modes refuse the mark.
         if info.is_some_and(|info| info.mode == Mode::Document) {
             delete = delete.blind();

@@ -27,9 +27,9 @@ use crate::cli::{
     failure::Failure,
     files::replace_file,
     nodes::{
+        config_text::{self, site_setting},
         dev_options::DevTopology,
         pki,
-        config_text::{self, site_setting},
     },
 };
 
@@ -123,7 +123,11 @@ impl DevTopology {
             }
         }
         let actual = &first.redis_multi;
-        if self.redis_multi.as_ref().is_some_and(|given| given != actual) {
+        if self
+            .redis_multi
+            .as_ref()
+            .is_some_and(|given| given != actual)
+        {
             return Err(Failure::usage(format!(
                 "the cluster in this directory has redis_multi = \"{actual}\": change the setting in \
                  each node.toml, use another --dir, or delete its data and start again with \
@@ -254,7 +258,8 @@ impl DevDirectory {
     pub(super) fn token(dir: &Path) -> Result<String, Failure> {
         let path = dir.join(TOKEN_FILE);
         if !path.exists() {
-            let token = pki::issue_token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
+            let token =
+                pki::issue_token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
             pki::write_new(&path, &format!("{token}\n"), 0o600)?;
         }
         Ok(fs::read_to_string(path)?.trim().to_owned())
@@ -394,7 +399,10 @@ impl DevDirectory {
             let text = format!("{}site = \"{site}\"\n", profile(own));
             fs::write(self.dir.join(Self::profile_of(site)), text)?;
         }
-        Ok(fs::write(self.dir.join(PROFILE_FILE), profile(&sites[0].1))?)
+        Ok(fs::write(
+            self.dir.join(PROFILE_FILE),
+            profile(&sites[0].1),
+        )?)
     }
 
     /// Returns the file name of the profile for the clients of a site.

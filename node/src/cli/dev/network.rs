@@ -144,7 +144,11 @@ impl DevNetwork {
         if !self.is_cut() {
             return "the network is whole".to_owned();
         }
-        let sides: Vec<String> = self.names_by_side().iter().map(|side| side.join(" ")).collect();
+        let sides: Vec<String> = self
+            .names_by_side()
+            .iter()
+            .map(|side| side.join(" "))
+            .collect();
         let mut lines = vec![format!("the network is cut: {}", sides.join(" | "))];
         for (names, side) in sides.iter().zip(&self.sides) {
             lines.push(format!("  to ask {names}:  --pin --node {}", side[0]));

@@ -255,11 +255,7 @@ impl DevNode {
                 return Ok(());
             }
             // A node that restarts itself to rebuild its store has no command line during the `exec`.
-            misses = if self.pid().is_none() {
-                misses + 1
-            } else {
-                0
-            };
+            misses = if self.pid().is_none() { misses + 1 } else { 0 };
             if misses == PID_MISSES_MAX {
                 return Err(self.exit_failure());
             }

@@ -175,7 +175,10 @@ mod tests {
         assert_eq!(closest_command("", "dlete").as_deref(), Some("delete"));
         assert_eq!(closest_command("ring", "comit").as_deref(), Some("commit"));
         assert_eq!(closest_command("", "plan").as_deref(), Some("ring plan"));
-        assert_eq!(closest_command("", "jion").as_deref(), Some("ring stage join"));
+        assert_eq!(
+            closest_command("", "jion").as_deref(),
+            Some("ring stage join")
+        );
         assert_eq!(closest_command("", "frobnicate"), None);
         assert_eq!(closest_command("", ""), None);
     }

@@ -50,7 +50,9 @@ impl NodeCompaction {
         }
         // If the node's request counter fell below our goal, the node has restarted and forgotten the
         // request.
-        self.awaited_request = self.awaited_request.filter(|awaited| status.wished >= *awaited);
+        self.awaited_request = self
+            .awaited_request
+            .filter(|awaited| status.wished >= *awaited);
         if started {
             self.awaited_request.get_or_insert(status.wished);
         }
@@ -60,7 +62,8 @@ impl NodeCompaction {
     }
 
     fn has_ended(&self) -> bool {
-        self.awaited_request.is_some_and(|awaited| self.status.fulfilled >= awaited)
+        self.awaited_request
+            .is_some_and(|awaited| self.status.fulfilled >= awaited)
     }
 
     /// Returns why the compaction has failed on this node. `None` if it has succeeded or is still

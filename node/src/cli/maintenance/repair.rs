@@ -33,7 +33,11 @@ pub(crate) struct RepairArgs {
 }
 
 /// Asks the cluster which replicas agree. With `start`, the nodes also begin to compare all replicas.
-async fn fetch_report(client: &Client, bucket: Option<&str>, start: bool) -> Result<RepairReport, Failure> {
+async fn fetch_report(
+    client: &Client,
+    bucket: Option<&str>,
+    start: bool,
+) -> Result<RepairReport, Failure> {
     Ok(if start {
         client.admin().start_repair(bucket).await?
     } else {
@@ -226,7 +230,10 @@ mod tests {
                 ..RepairReport::default()
             };
             let asks_again = discard_earlier_comparisons(&mut reply, Duration::from_secs(1));
-            assert_eq!((pending_reasons(&reply).is_empty(), asks_again), (counts, !counts));
+            assert_eq!(
+                (pending_reasons(&reply).is_empty(), asks_again),
+                (counts, !counts)
+            );
         }
     }
 }

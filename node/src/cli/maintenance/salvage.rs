@@ -16,7 +16,7 @@ use quorate_client::{Client, raw};
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
-    text::{rfc3339, format_value, format_size},
+    text::{format_size, format_value, rfc3339},
 };
 use quorate_wire::{
     CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
@@ -26,7 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 
 use self::{
-    directory::{DirectoryReader, PAGE_ROWS, SalvageReport, BucketSelection},
+    directory::{BucketSelection, DirectoryReader, PAGE_ROWS, SalvageReport},
     restore::{VersionRestore, is_restored_copy},
 };
 use crate::cli::{
@@ -112,19 +112,29 @@ impl QuarantineTotals {
     fn add(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
-        *self.by_reason.entry(quarantine_reason(row).to_owned()).or_default() += 1;
+        *self
+            .by_reason
+            .entry(quarantine_reason(row).to_owned())
+            .or_default() += 1;
         let oldest = self.oldest_ms.unwrap_or(row.since_ms);
         self.oldest_ms = Some(oldest.min(row.since_ms));
     }
 
     fn line(&self, node: &str) -> String {
         if is_path(node) {
-            return format!("{node} has {} records, {}", self.records, format_size(self.bytes));
+            return format!(
+                "{node} has {} records, {}",
+                self.records,
+                format_size(self.bytes)
+            );
         }
         let Some(oldest) = self.oldest_ms else {
             return format!("{node} has no records in quarantine");
         };
-        let why = self.by_reason.iter().map(|(why, count)| format!("{count} {why}"));
+        let why = self
+            .by_reason
+            .iter()
+            .map(|(why, count)| format!("{count} {why}"));
         format!(
             "{node} has {} records in quarantine, {}, the oldest since {}: {}",
             self.records,
@@ -206,7 +216,8 @@ impl SalvageArgs {
         }
         let pages = self.open(client).await?;
         if self.restore || self.discard {
-            self.restore_or_discard(client, pages, key.as_ref(), out).await
+            self.restore_or_discard(client, pages, key.as_ref(), out)
+                .await
         } else {
             self.show(client, pages, key.as_ref(), out)
                 .await
@@ -344,14 +355,18 @@ impl SalvageArgs {
         let mut has_match = false;
         while let Some(rows) = self.next_page(client, &mut pages).await? {
             let mut to_discard = Vec::new();
-            let rows: Vec<_> = rows.iter().filter(|row| self.is_selected(row, key)).collect();
+            let rows: Vec<_> = rows
+                .iter()
+                .filter(|row| self.is_selected(row, key))
+                .collect();
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
             // A directory returns each key once.
             for rows in rows.chunks(if is_path(&self.node) { PAGE_ROWS } else { 1 }) {
                 let handled = rows.iter().map(|row| async move {
                     let mut counts = SalvageResult::default();
-                    let can_discard = self.discard || self.write_back(client, row, &mut counts).await?;
+                    let can_discard =
+                        self.discard || self.write_back(client, row, &mut counts).await?;
                     Ok::<_, Failure>((counts, can_discard.then(|| row.id.clone())))
                 });
                 for (result, id) in try_join_all(handled).await? {
@@ -451,7 +466,10 @@ impl SalvageArgs {
 }
 
 /// The state of each version of a record, according to the replicas.
-async fn version_statuses(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionStatus>, Failure> {
+async fn version_statuses(
+    client: &Client,
+    row: &QuarantineRow,
+) -> Result<Vec<VersionStatus>, Failure> {
     if row.bucket.is_none() || row.versions.is_empty() {
         return Ok(vec![VersionStatus::Missing; row.versions.len()]);
     }
@@ -557,7 +575,11 @@ fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
 
 fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
-    let mut head = format!("{bucket} {}   {}", show_name(&name(row)), quarantine_reason(row));
+    let mut head = format!(
+        "{bucket} {}   {}",
+        show_name(&name(row)),
+        quarantine_reason(row)
+    );
     if let Some(owner) = &row.hint_for {
         head.extend([", a hint for ", owner]);
     }

@@ -91,7 +91,9 @@ impl ScrubArgs {
             out.print(scrubs_json(&rows, &awaited), || {
                 let names: Vec<&str> = awaited.keys().map(|node| &node[..]).collect();
                 let mut lines = vec![format!("the scrub has begun on {}", names.join(", "))];
-                lines.extend(unresponsive_nodes(&rows).map(|node| format!("{node} is not responding")));
+                lines.extend(
+                    unresponsive_nodes(&rows).map(|node| format!("{node} is not responding")),
+                );
                 lines
             })?;
             return Ok(0);
@@ -105,7 +107,8 @@ impl ScrubArgs {
                 // A gap that the scrub has just found may still turn out to be a loss.
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
-                    let losses: Vec<_> = condition_messages(&nodes, ConditionKind::DataLoss).collect();
+                    let losses: Vec<_> =
+                        condition_messages(&nodes, ConditionKind::DataLoss).collect();
                     let code = u8::from(!losses.is_empty());
                     let mut json = scrubs_json(&rows, &awaited);
                     json["data_loss"] = json!(losses);
@@ -133,7 +136,10 @@ impl ScrubArgs {
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.
             let lost = |row: &ScrubStatus| {
-                !row.silent && awaited.get(&row.node).is_none_or(|number| row.wished < *number)
+                !row.silent
+                    && awaited
+                        .get(&row.node)
+                        .is_none_or(|number| row.wished < *number)
             };
             let again = rows.iter().any(lost);
             rows = fetch_scrubs(client, again).await?;
@@ -215,10 +221,16 @@ mod tests {
     fn scrub_wait_tracks_new_request_after_node_restart() {
         let mut awaited = BTreeMap::new();
         record_awaited_scrubs(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
-        assert_eq!(unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited), ["n2"]);
+        assert_eq!(
+            unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited),
+            ["n2"]
+        );
         // n2 has restarted, so the scrub was requested again from both nodes.
         record_awaited_scrubs(&mut awaited, &[row("n1", 6, 5), row("n2", 1, 0)]);
-        assert_eq!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited), ["n2"]);
+        assert_eq!(
+            unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited),
+            ["n2"]
+        );
         assert!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 1)], &awaited).is_empty());
     }
 }

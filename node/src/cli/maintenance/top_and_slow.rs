@@ -10,7 +10,7 @@ use quorate_client::Client;
 use quorate_server::view::{
     self,
     activity::{DEFAULT_SLOW_LIMIT, SlowView, TopView, per_second},
-    text::{format_duration, format_value, format_size},
+    text::{format_duration, format_size, format_value},
 };
 use quorate_wire::{BusyName, SlowReport, SlowRequest, TopReport};
 
@@ -119,7 +119,13 @@ fn top_lines(report: &TopReport) -> Vec<String> {
     }
     if !report.largest.is_empty() {
         let rows = report.largest.iter().take(OTHER_ROWS);
-        let rows = rows.map(|entry| [format_size(entry.bytes), cell(&entry.bucket), cell(&entry.key)]);
+        let rows = rows.map(|entry| {
+            [
+                format_size(entry.bytes),
+                cell(&entry.bucket),
+                cell(&entry.key),
+            ]
+        });
         parts.push(table(
             [Right("   LARGEST"), Left("BUCKET"), Left("KEY")],
             rows,

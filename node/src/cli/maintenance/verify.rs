@@ -12,7 +12,7 @@ use quorate_server::view::{
     text::{format_duration, format_size},
 };
 use quorate_wire::{
-    ReplicaDifference, MaintenanceReply, MaintenanceRequest, Name, UnderReplicated, VerifyPage,
+    MaintenanceReply, MaintenanceRequest, Name, ReplicaDifference, UnderReplicated, VerifyPage,
 };
 use serde_json::{Value, json};
 
@@ -52,7 +52,8 @@ impl VerifyTotals {
         self.changing_keys += page.changing_keys;
         self.differences += page.differences.len() as u64;
         self.unresponsive.extend(page.unresponsive.iter().cloned());
-        self.unlistable_nodes.extend(page.unlistable_nodes.iter().cloned());
+        self.unlistable_nodes
+            .extend(page.unlistable_nodes.iter().cloned());
     }
 
     fn is_clean(&self) -> bool {
@@ -166,7 +167,10 @@ impl VerifyArgs {
         }
         let seconds = begun.elapsed().as_secs();
         totals.under_replicated = client.admin().status().await?.under_replicated;
-        let short = totals.under_replicated.iter().flat_map(|short| &short.buckets);
+        let short = totals
+            .under_replicated
+            .iter()
+            .flat_map(|short| &short.buckets);
         let json = json!({
             "ok": totals.is_clean(), "records": totals.records, "bytes": totals.bytes,
             "differences": listed, "differences_total": totals.differences,

@@ -15,7 +15,7 @@ use quorate_server::config::{MemberConfig, NodeConfig};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-use super::{pki, config_text};
+use super::{config_text, pki};
 use crate::cli::{
     failure::Failure,
     terminal::output::{OutputFormat, line},
@@ -171,7 +171,10 @@ impl InitArgs {
         for (number, text) in (1..).zip(&self.founders) {
             let new = InitialMember::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
             let MemberConfig { name, address, .. } = &new.member;
-            if initial_nodes.iter().any(|old| old.member.address == *address) {
+            if initial_nodes
+                .iter()
+                .any(|old| old.member.address == *address)
+            {
                 return Err(format!("two nodes have the address {address}"));
             }
             if initial_nodes.iter().any(|old| old.member.name == *name) {

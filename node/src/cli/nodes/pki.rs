@@ -416,7 +416,11 @@ pub(super) fn renew(
         let (certificate, expires) =
             self_signed(&authority.signer.subject, authority.issuer.key(), expires)?;
         authority.signer.pem = certificate;
-        replace_file(&ca.join("ca.pem"), authority.trusted_pem().as_bytes(), 0o644)?;
+        replace_file(
+            &ca.join("ca.pem"),
+            authority.trusted_pem().as_bytes(),
+            0o644,
+        )?;
         note(
             "nodes and clients keep using the old CA certificate until you run `quorate tls \
              renew` on their directories",
@@ -428,7 +432,11 @@ pub(super) fn renew(
         let cert = authority.read_issued(dir)?;
         let (certificate, expires) =
             authority.issue(&cert.identity, &cert.hosts, &cert.key, expires)?;
-        replace_file(&dir.join("ca.pem"), authority.trusted_pem().as_bytes(), 0o644)?;
+        replace_file(
+            &dir.join("ca.pem"),
+            authority.trusted_pem().as_bytes(),
+            0o644,
+        )?;
         replace_file(&dir.join(cert.file), certificate.as_bytes(), 0o644)?;
         let mut files = vec!["ca.pem", cert.file];
         let secret = dir.join("cluster.key");
@@ -460,7 +468,11 @@ fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
 }
 
 /// Creates a bearer token that expires at `expires` (Unix seconds), or never.
-pub(crate) fn issue_token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> Result<Token, Failure> {
+pub(crate) fn issue_token(
+    ca: &Path,
+    user: &UserArgs,
+    expires: Option<u64>,
+) -> Result<Token, Failure> {
     check_name(user.name())?;
     let claims = Claims {
         name: user.name(),

@@ -24,7 +24,7 @@ use quorate_server::{
 };
 use rcgen::KeyPair;
 
-use super::pki::{self, TrustAnchor, CertificateAuthority};
+use super::pki::{self, CertificateAuthority, TrustAnchor};
 use crate::cli::{
     examples::examples,
     failure::Failure,
@@ -181,7 +181,10 @@ impl RotationArgs {
 
     fn retire(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if self.ca.join(NEXT_KEY_FILE).exists() {
-            return Err(missing_step_error("the old CA still signs certificates", "sign"));
+            return Err(missing_step_error(
+                "the old CA still signs certificates",
+                "sign",
+            ));
         }
         self.check_signed(authority)?;
         if let [first, _old, new] = cluster_key_lines(authority)[..] {

@@ -9,9 +9,9 @@ use quorate_server::view::text::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{
-    pki::{UserArgs, issue_client, create_ca, issue_node, renew, issue_token},
-    rotate_ca::RotateCommand,
     kubernetes_secret::SecretArgs,
+    pki::{UserArgs, create_ca, issue_client, issue_node, issue_token, renew},
+    rotate_ca::RotateCommand,
 };
 use crate::cli::{
     examples::examples,

@@ -68,7 +68,11 @@ impl LineCompleter {
         }
         let mut found: BTreeSet<String> = BTreeSet::new();
         match before.as_slice() {
-            [] => found.extend(self.prompt_commands.iter().map(|(verb, _)| (*verb).to_owned())),
+            [] => found.extend(
+                self.prompt_commands
+                    .iter()
+                    .map(|(verb, _)| (*verb).to_owned()),
+            ),
             [verb] => {
                 let own = self.prompt_commands.iter().find(|(own, _)| own == verb);
                 found.extend(
@@ -110,7 +114,10 @@ impl LineCompleter {
             let words: Vec<&str> = line.split_whitespace().collect();
             let words = words.strip_prefix(&["quorate"]).unwrap_or(&words);
             let given = words.iter().enumerate().filter(|(at, word)| {
-                let awaited = self.parse_prefix(&words[..*at]).next_positional().map(Arg::get_id);
+                let awaited = self
+                    .parse_prefix(&words[..*at])
+                    .next_positional()
+                    .map(Arg::get_id);
                 !word.starts_with('-') && awaited == Some(argument.get_id())
             });
             used.extend(given.map(|(_, word)| (*word).to_owned()));

@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use quorate_server::view::text::{hex, format_value};
+use quorate_server::view::text::{format_value, hex};
 use quorate_wire::{Name, Version};
 
 /// Splits a line into words. `None` if a quote is not closed.
@@ -155,7 +155,11 @@ pub(crate) fn program() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));
     let here = env::current_dir().unwrap_or_default();
-    quote(relative_program_path(&typed, &here).as_os_str().as_encoded_bytes())
+    quote(
+        relative_program_path(&typed, &here)
+            .as_os_str()
+            .as_encoded_bytes(),
+    )
 }
 
 fn relative_program_path(typed: &Path, here: &Path) -> PathBuf {
@@ -255,7 +259,10 @@ mod tests {
             ("/home/anna/quorate/quorate", "./quorate"),
             ("/usr/bin/quorate", "/usr/bin/quorate"),
         ] {
-            assert_eq!(relative_program_path(Path::new(typed), here), Path::new(shown));
+            assert_eq!(
+                relative_program_path(Path::new(typed), here),
+                Path::new(shown)
+            );
         }
     }
 }

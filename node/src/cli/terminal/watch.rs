@@ -80,7 +80,9 @@ impl WaitNotes {
         jobs: impl IntoIterator<Item = (&'a str, JobProgress)>,
     ) {
         let mut jobs = jobs.into_iter().peekable();
-        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
+        let is_due = self
+            .printed_at
+            .is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
         if reason != self.last_reason || (is_due && jobs.peek().is_some()) {
             note(&format!("waiting: {reason}"));
             for (node, job) in jobs {

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use super::support::{BlockKind, LsmLevel, find_bytes};
 use crate::{
-    ScanBounds, DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, StorePage, free_bytes,
+    DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, ScanBounds, StorePage, free_bytes,
     memory::ValueCorruption,
 };
 
@@ -94,7 +94,11 @@ impl FaultyStore {
         }
     }
 
-    pub(super) fn scan(&mut self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    pub(super) fn scan(
+        &mut self,
+        table: Table,
+        bounds: &ScanBounds,
+    ) -> Result<StorePage, Unreadable> {
         self.repair_if_simulated();
         match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),
@@ -133,7 +137,9 @@ impl FaultyStore {
     /// Moves the latest commits into SSTables at `level`, so that they have no other copy.
     pub(super) fn flush_to(&mut self, level: LsmLevel) {
         self.engine().flush().unwrap();
-        let Some(engine) = self.disk_engine() else { return };
+        let Some(engine) = self.disk_engine() else {
+            return;
+        };
         #[cfg(feature = "rocksdb")]
         if engine.reader.engine() == EngineKind::RocksDb {
             return crate::rocks::tests::flush_to(engine, level);

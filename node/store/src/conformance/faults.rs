@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        BucketId, RecordKey, MERKLE_SEAL_KEY, Table, Unreadable, Write,
+        BucketId, MERKLE_SEAL_KEY, RecordKey, Table, Unreadable, Write,
         quarantine::{self, QuarantineKey},
     },
 };
@@ -25,11 +25,11 @@ use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    child_process::{rerun_on_small_disk, current_test_args},
+    child_process::{current_test_args, rerun_on_small_disk},
     fault_injection::{DiskResource, FaultyStore, options},
     support::{BlockKind, LsmLevel, compact, wait_until},
 };
-use crate::{ScanBounds, CommitError, DiskEngine, EngineKind, OpenError, Persist};
+use crate::{CommitError, DiskEngine, EngineKind, OpenError, Persist, ScanBounds};
 
 const KEYS: u64 = 900;
 /// The key whose block is corrupted. The next key is deleted, and the one after that has only its old value.
@@ -83,7 +83,8 @@ impl FaultFixture {
 
     fn corrupted(kind: Option<EngineKind>, level: LsmLevel, block: BlockKind) -> Self {
         let mut case = Self::new(kind, level);
-        case.store.corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), block);
+        case.store
+            .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), block);
         case.store.restart();
         case
     }
@@ -159,7 +160,8 @@ impl FaultFixture {
             .iter()
             .filter(|(number, _)| !lost.contains(number));
         assert!(
-            surviving.filter_map(|(number, value)| Some((key(*number), value.clone()?)))
+            surviving
+                .filter_map(|(number, value)| Some((key(*number), value.clone()?)))
                 .eq(scanned)
         );
         assert!(gaps.iter().all(|gap| gap.bucket.is_some()), "{gaps:?}");
@@ -242,7 +244,9 @@ fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
 }
 
 fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>) {
-    let Some(_) = rerun_on_small_disk() else { return };
+    let Some(_) = rerun_on_small_disk() else {
+        return;
+    };
     for resource in [DiskResource::Bytes, DiskResource::Inodes] {
         let mut case = FaultFixture::new(kind, LsmLevel::First);
         case.store.fill_disk(resource, 0);
@@ -270,7 +274,9 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
 
 /// Gives each attempt a little more room, so that it fails at a later step.
 fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
-    let Some(_) = rerun_on_small_disk() else { return };
+    let Some(_) = rerun_on_small_disk() else {
+        return;
+    };
     for (resource, step) in [(DiskResource::Bytes, 128 << 10), (DiskResource::Inodes, 1)] {
         let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
         for left in (0..).step_by(step) {
@@ -285,7 +291,9 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
                 "{resource:?}: {left}"
             );
             assert_eq!(
-                case.store.disk_engine().and_then(|engine| engine.reader.failure()),
+                case.store
+                    .disk_engine()
+                    .and_then(|engine| engine.reader.failure()),
                 None
             );
             if is_repaired {
@@ -302,7 +310,9 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
 }
 
 fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
-    let Some(_) = rerun_on_small_disk() else { return };
+    let Some(_) = rerun_on_small_disk() else {
+        return;
+    };
     let mut case = FaultFixture::corrupted(kind, LsmLevel::Last, BlockKind::Data);
     case.store.fill_disk(DiskResource::Bytes, 0);
     assert!(case.scan(Table::Objects).is_err());
@@ -387,7 +397,8 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     };
     case.store.engine().commit(&[other], Persist::Now).unwrap();
     case.store.flush_to(LsmLevel::First);
-    case.store.corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
+    case.store
+        .corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
     let current = fs::read(&copy).unwrap();
 
     fs::write(&copy, outdated).unwrap();
@@ -400,7 +411,8 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
 
 fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
-    case.store.corrupt(&META_KEY, &value(KEYS, 1), BlockKind::Data);
+    case.store
+        .corrupt(&META_KEY, &value(KEYS, 1), BlockKind::Data);
     case.store
         .corrupt(&key(KEYS - 18), &value(KEYS - 18, 2), BlockKind::Data);
     case.store.corrupt(&key(0), &value(0, 2), BlockKind::Data);
@@ -431,7 +443,10 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
     wait_until("the block is repaired", || case.scan(Table::Trees).is_ok());
     case.store.engine().commit(&seal, Persist::Now).unwrap();
     assert_eq!(
-        (case.store.get(Table::Trees, MERKLE_SEAL_KEY), case.store.gaps()),
+        (
+            case.store.get(Table::Trees, MERKLE_SEAL_KEY),
+            case.store.gaps()
+        ),
         (Ok(None), vec![])
     );
 }
@@ -476,11 +491,14 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
         return;
     }
     let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
-    case.store.corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
+    case.store
+        .corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
     let mut delay = Duration::from_millis(1);
     loop {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(current_test_args()).env("STORE_TO_REPAIR", case.dir());
+        command
+            .args(current_test_args())
+            .env("STORE_TO_REPAIR", case.dir());
         let mut child = command
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

@@ -5,7 +5,7 @@ use std::{any::Any, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    maintenance::{WriteError, MaintenanceQueue},
+    maintenance::{MaintenanceQueue, WriteError},
     statistics::Statistics,
 };
 use crate::engine::Persist;

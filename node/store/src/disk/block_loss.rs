@@ -20,9 +20,8 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, MERKLE_SEAL_KEY, Table, Write,
+    BucketId, MERKLE_SEAL_KEY, Table, Write, chunks,
     gap::Gap,
-    chunks,
     quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
     scan::token_of,
 };
@@ -121,7 +120,11 @@ pub(crate) fn writes_for_loss(
 }
 
 /// Returns the gaps that cover the records whose pieces were in the range `lost`.
-fn chunk_gaps(surviving: &dyn EngineView, lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+fn chunk_gaps(
+    surviving: &dyn EngineView,
+    lost: &KeyRange,
+    buckets: Option<&[BucketId]>,
+) -> Vec<Gap> {
     let tokens = key_layout::tokens_after_prefix(lost, &[Table::Chunks as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];

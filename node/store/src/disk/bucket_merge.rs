@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        ScanBounds, BucketId, RecordKey, Table, Write,
+        BucketId, RecordKey, ScanBounds, Table, Write,
         scan::{bucket_of, token_of},
     },
 };

@@ -13,7 +13,7 @@ use std::ops::Range;
 use quorate_core::{
     model::key::prefix_upper_bound,
     storage::{
-        ScanBounds, BucketId, KEY_BYTES_MAX, Table,
+        BucketId, KEY_BYTES_MAX, ScanBounds, Table,
         gap::Gap,
         scan::{bucket_of, token_of},
     },
@@ -76,8 +76,8 @@ pub(crate) fn record_range(bucket: BucketId, gap: Gap) -> KeyRange {
 
 /// Returns the part of `range` whose keys begin with `prefix`, unless it is empty.
 pub(crate) fn within_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange> {
-    let part =
-        range.start.clone().max(prefix.into())..range.end.clone().min(prefix_upper_bound(prefix).into());
+    let part = range.start.clone().max(prefix.into())
+        ..range.end.clone().min(prefix_upper_bound(prefix).into());
     (!part.is_empty()).then_some(part)
 }
 

@@ -172,9 +172,17 @@ impl MaintenanceQueue {
     }
 
     /// Asks the maintenance thread for a repair, unless one is pending. See [`RepairRequest`] for the arguments.
-    pub(crate) fn request_repair(&self, key: &[u8], error: &(impl fmt::Display + ?Sized)) -> WriteError {
+    pub(crate) fn request_repair(
+        &self,
+        key: &[u8],
+        error: &(impl fmt::Display + ?Sized),
+    ) -> WriteError {
         let (key, error) = (key.to_vec(), error.to_string());
-        self.update(|state| _ = state.repair_request.get_or_insert(RepairRequest { key, error }));
+        self.update(|state| {
+            _ = state
+                .repair_request
+                .get_or_insert(RepairRequest { key, error })
+        });
         WriteError::NeedsRepair
     }
 
@@ -238,7 +246,8 @@ impl MaintenanceQueue {
     /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested.
     pub(crate) fn sleep_until_needed(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| {
-            !state.must_interrupt() && state.requested_compaction <= state.compaction.completed_request
+            !state.must_interrupt()
+                && state.requested_compaction <= state.compaction.completed_request
         };
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }

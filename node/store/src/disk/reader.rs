@@ -11,12 +11,12 @@ use bytes::{Buf as _, Bytes};
 use quorate_core::{
     effect::api::CompactionProgress,
     model::key::successor,
-    storage::{BucketId, Table, Unreadable, gap::Gap, chunks, scan::bucket_of},
+    storage::{BucketId, Table, Unreadable, chunks, gap::Gap, scan::bucket_of},
 };
 
 use super::{
-    adapter::{EngineAdapter, Entries, Entry, ReadError, EngineView},
-    bucket_merge::{KnownBuckets, BucketMerge, entry_bytes},
+    adapter::{EngineAdapter, EngineView, Entries, Entry, ReadError},
+    bucket_merge::{BucketMerge, KnownBuckets, entry_bytes},
     key_layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
     maintenance::MaintenanceQueue,
     statistics::Statistics,
@@ -102,10 +102,10 @@ impl DiskReader {
         let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
         loop {
             entries = entries.min(markers_max);
-            let horizon = self
-                .adapter
-                .view()
-                .scan_horizon(&range, bounds.reverse, entries, markers_max);
+            let horizon =
+                self.adapter
+                    .view()
+                    .scan_horizon(&range, bounds.reverse, entries, markers_max);
             let Some(last) = horizon.map(|key| Bytes::copy_from_slice(store_key(&key))) else {
                 return self.scan_all(table, bounds);
             };
@@ -136,7 +136,10 @@ impl DiskReader {
             engine::read_page(bounds, entries, |entry| read_full_entry(view, table, entry))
         })?;
         let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
-        if let Some(bucket) = bounds.only_bucket.filter(|_| is_whole && page.items.is_empty()) {
+        if let Some(bucket) = bounds
+            .only_bucket
+            .filter(|_| is_whole && page.items.is_empty())
+        {
             self.buckets().remove_if_unchanged(bucket, commits);
         }
         Ok(page)
@@ -147,11 +150,12 @@ impl DiskReader {
         let table = Table::Objects;
         loop {
             let merge = self.merge_buckets(bounds)?;
-            let mut page = self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
-                engine::read_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
-                    read_full_entry(view, table, entry)
-                })
-            })?;
+            let mut page =
+                self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
+                    engine::read_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
+                        read_full_entry(view, table, entry)
+                    })
+                })?;
             page.more |= merge.more;
             // If all these records were deleted meanwhile, the caller would have no key to go on from.
             if !(page.more && page.items.is_empty()) {
@@ -274,8 +278,9 @@ impl DiskReader {
     /// Asks the maintenance thread for a compaction. `request_seq` numbers the request; a number that is not
     /// higher than all earlier ones has no effect.
     pub fn compact(&self, request_seq: u64) {
-        self.queue()
-            .update(|state| state.requested_compaction = state.requested_compaction.max(request_seq));
+        self.queue().update(|state| {
+            state.requested_compaction = state.requested_compaction.max(request_seq)
+        });
     }
 
     /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.

@@ -23,9 +23,9 @@ use super::{
     reader::DiskReader,
 };
 use crate::{
-    directory::{DataDirectory, free_bytes},
-    engine::{ScanBounds, CommitError, Persist},
     commit_marker::CommitMarker,
+    directory::{DataDirectory, free_bytes},
+    engine::{CommitError, Persist, ScanBounds},
     options::DiskOptions,
 };
 
@@ -301,7 +301,8 @@ impl Writer {
         if self.marker.meta_hash.is_none()
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {
-            self.marker.meta_hash = meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
+            self.marker.meta_hash =
+                meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
         }
         self.marker
             .write(self.sequence)

@@ -22,10 +22,10 @@ use super::{
 use crate::{
     directory::free_bytes,
     disk::{
-        adapter::{EngineAdapter, CommitBatch, Entries, ReadError, EngineView},
+        adapter::{CommitBatch, EngineAdapter, EngineView, Entries, ReadError},
         key_layout::SEQUENCE_KEY,
-        maintenance::{WriteError, MaintenanceQueue},
-        statistics::{WriteStalls, Statistics},
+        maintenance::{MaintenanceQueue, WriteError},
+        statistics::{Statistics, WriteStalls},
         wal_watch::WalWatch,
         writer::Writer,
     },
@@ -93,7 +93,9 @@ impl FjallAdapter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
-        self.write_handles.lock().unwrap_or_else(PoisonError::into_inner)
+        self.write_handles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
@@ -105,7 +107,10 @@ impl FjallAdapter {
     fn begin_read(&self) -> ReadGuard<'_> {
         let batch = self.reads().current.clone();
         ReadGuard {
-            keyspace: self.read_handle.read().unwrap_or_else(PoisonError::into_inner),
+            keyspace: self
+                .read_handle
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
             _batch: batch,
         }
     }
@@ -183,7 +188,10 @@ impl FjallAdapter {
         let audit = database::audit_journals(&self.path)?;
         let last_commit = self.last_commit.load(Ordering::Relaxed);
         let is_short = audit.last_commit.is_some_and(|last| last != last_commit);
-        if is_short || audit.torn_tail.is_some() || (audit.missing_commits.is_some() && !self.had_missing_commits) {
+        if is_short
+            || audit.torn_tail.is_some()
+            || (audit.missing_commits.is_some() && !self.had_missing_commits)
+        {
             return Err(io::Error::other("a journal is corrupt"));
         }
         let mut read_handle = self
@@ -214,7 +222,9 @@ impl FjallAdapter {
             self.check_background_error()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL),
-                Err(error) if is_corruption(&error) => return Err(self.queue.request_repair(&[], &error)),
+                Err(error) if is_corruption(&error) => {
+                    return Err(self.queue.request_repair(&[], &error));
+                }
                 Err(error) => return Err(self.queue.fail("a compaction", &error)),
             }
         }
@@ -248,7 +258,10 @@ impl EngineAdapter for FjallAdapter {
             return Err(WriteError::Error(CommitError::Full));
         }
         // Many short delays spare clients one long stop.
-        let excess = keyspace.tree.l0_run_count().saturating_sub(L0_SLOWDOWN_RUNS);
+        let excess = keyspace
+            .tree
+            .l0_run_count()
+            .saturating_sub(L0_SLOWDOWN_RUNS);
         if excess > 0 {
             let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
             self.stalls.measure(|| {
@@ -354,7 +367,9 @@ impl EngineView for ReadGuard<'_> {
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         };
         match self.keyspace() {
-            Ok(keyspace) => Box::new(engine::in_scan_order(keyspace.range(range), reverse).map(copy)),
+            Ok(keyspace) => {
+                Box::new(engine::in_scan_order(keyspace.range(range), reverse).map(copy))
+            }
             Err(error) => Box::new(iter::once(Err(error))),
         }
     }

@@ -25,7 +25,9 @@ use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
 use super::{journal_audit::AuditKeys, *};
-use crate::{CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::key_layout::engine_key};
+use crate::{
+    CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::key_layout::engine_key,
+};
 
 type AckedVersions = BTreeMap<u32, u32>;
 
@@ -201,10 +203,16 @@ fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) ->
             Err(_) => report.unreadable += 1,
         }
     }
-    assert!(report.lost == 0 || report.lost_writes, "{scenario}: {report:?}");
+    assert!(
+        report.lost == 0 || report.lost_writes,
+        "{scenario}: {report:?}"
+    );
     drop(engine);
     let (_, again) = DiskEngine::open(dir, options()).expect(scenario);
-    assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}: told at every start");
+    assert_eq!(
+        again.lost_writes, opened.lost_writes,
+        "{scenario}: told at every start"
+    );
     report
 }
 
@@ -367,7 +375,10 @@ fn journal_audit_parses_real_engine_output() {
         data_loss: &skip,
     };
     let audit = journal_audit::audit(&dir.path().join("engine"), keys).unwrap();
-    assert!(audit.missing_commits.is_none() && audit.torn_tail.is_none(), "{audit:?}");
+    assert!(
+        audit.missing_commits.is_none() && audit.torn_tail.is_none(),
+        "{audit:?}"
+    );
     drop(engine);
 }
 
@@ -459,7 +470,10 @@ fn audit_detects_commits_missing_between_journals() {
             sequence: &SEQUENCE_KEY,
             data_loss: b"",
         };
-        journal_audit::audit(dir.path(), keys).unwrap().missing_commits.is_some()
+        journal_audit::audit(dir.path(), keys)
+            .unwrap()
+            .missing_commits
+            .is_some()
     };
     let before = ends[20];
     let at = ends[21];

@@ -14,7 +14,7 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_KEY, Table};
 
-use super::journal_audit::{self, JournalAudit, AuditKeys};
+use super::journal_audit::{self, AuditKeys, JournalAudit};
 use crate::{
     disk::key_layout::{SEQUENCE_KEY, engine_key},
     options::{DiskOptions, MIB},

@@ -78,7 +78,9 @@ pub(super) fn audit(engine: &Path, keys: AuditKeys<'_>) -> io::Result<JournalAud
         let summary = JournalReader::new(path, keys)?.run(audit.last_commit)?;
         audit.last_commit = summary.last_commit;
         audit.missing_commits = audit.missing_commits.or(summary.missing_commits);
-        let Some(reason) = summary.error else { continue };
+        let Some(reason) = summary.error else {
+            continue;
+        };
         if index + 1 < journals.len() {
             let at = summary.intact_bytes;
             audit
@@ -170,7 +172,9 @@ impl<'a> JournalReader<'a> {
             match self.read_batch()? {
                 Ok(batch) => {
                     let expected = summary.last_commit.map(|last| last + 1);
-                    if !batch.records_loss && expected.is_some_and(|next| batch.sequence != Some(next)) {
+                    if !batch.records_loss
+                        && expected.is_some_and(|next| batch.sequence != Some(next))
+                    {
                         let found = batch.sequence;
                         let hole = || format!("commit {expected:?} is missing before {found:?}");
                         summary.missing_commits.get_or_insert_with(hole);

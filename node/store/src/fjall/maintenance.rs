@@ -18,13 +18,13 @@ use quorate_core::effect::api::CompactionProgress;
 use super::{
     adapter::FjallAdapter,
     database::{self, WORKERS},
-    repair::{is_data_loss, repair},
     reclaim_space::SpaceReclaimer,
+    repair::{is_data_loss, repair},
 };
 use crate::{
     disk::{
         adapter::EngineAdapter as _,
-        maintenance::{MaintenanceQueue, RepairError, RepairRequest, TICK, ReclaimThreshold},
+        maintenance::{MaintenanceQueue, ReclaimThreshold, RepairError, RepairRequest, TICK},
         writer::SharedWriter,
     },
     options::MIB,
@@ -83,7 +83,9 @@ impl Maintenance<'_> {
             // Without writes, flushes and compactions, there is nothing to catch up on before the next look.
             let statistics = Some(self.fjall.statistics());
             if statistics == previous {
-                let pause = self.low_disk_sample_at.saturating_duration_since(Instant::now());
+                let pause = self
+                    .low_disk_sample_at
+                    .saturating_duration_since(Instant::now());
                 self.queue
                     .sleep_until_needed(pause.min(LOW_DISK_SAMPLE_PAUSE).saturating_sub(TICK));
             }
@@ -99,8 +101,7 @@ impl Maintenance<'_> {
             self.replace_deleted_wal();
             // An error requests the repair, which has its own outcome.
             let _ = self.fjall.check_background_error();
-            self.queue
-                .run_repair(&dir, |request| self.repair(request));
+            self.queue.run_repair(&dir, |request| self.repair(request));
             if is_requested {
                 self.compact(request_seq);
             } else if Instant::now() >= self.low_disk_sample_at
@@ -116,8 +117,8 @@ impl Maintenance<'_> {
     /// Runs a compaction that fjall has left undone, unless the disk is nearly full or has just failed.
     fn run_pending_compaction(&self) -> Result<(), Box<dyn Error>> {
         let free = self.reclaimer().free_bytes().unwrap_or(0);
-        let is_safe =
-            free >= self.fjall.options.disk_low_bytes && self.queue.state().repair_request.is_none();
+        let is_safe = free >= self.fjall.options.disk_low_bytes
+            && self.queue.state().repair_request.is_none();
         if is_safe
             && self.queue.check_not_failed().is_ok()
             && let Ok((db, keyspace)) = self.fjall.handles()

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::compaction::MoveDown;
 use quorate_core::storage::{
-    BucketId, Command, Completion, RecordKey, Table, IoId, Unreadable, Write,
+    BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write,
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    ScanBounds, DiskEngine, Durability, Engine as _, Persist, CommitWorker,
+    CommitWorker, DiskEngine, Durability, Engine as _, Persist, ScanBounds,
     conformance::support::{BlockKind, LsmLevel, wait_until},
     free_bytes,
 };
@@ -180,7 +180,9 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     thread::sleep(4 * crate::disk::maintenance::TICK);
     assert!(sstable_dir_bytes(&table) >= before);
     engine.reader.set_reopen_allowed(true);
-    wait_until("the files shrink", || sstable_dir_bytes(&table) < before / 2);
+    wait_until("the files shrink", || {
+        sstable_dir_bytes(&table) < before / 2
+    });
 }
 
 #[test]
@@ -233,7 +235,9 @@ fn full_and_per_table_compaction_keep_exactly_live_values() {
         assert_eq!(engine.reader.compaction().failure, None);
         let bytes = sstable_dir_bytes(&table);
         assert!(bytes < 310 * VALUE_BYTES as u64, "{bytes}");
-        engine.commit(&versioned_puts(0..1, 4), Persist::Now).unwrap();
+        engine
+            .commit(&versioned_puts(0..1, 4), Persist::Now)
+            .unwrap();
         for _ in 0..2 {
             for number in 0..KEYS {
                 let version = match number {
@@ -286,7 +290,9 @@ fn closing_gap_does_not_hide_second_loss_of_same_range() {
         engine.flush().unwrap();
         engine.reader.gaps()[0]
     });
-    engine.commit(&[first.delete_marker()], Persist::Now).unwrap();
+    engine
+        .commit(&[first.delete_marker()], Persist::Now)
+        .unwrap();
     assert!(get(&engine, 650).is_err(), "it is not absent");
 }
 
@@ -334,7 +340,9 @@ fn commits_continue_after_compaction_hits_corrupt_block() {
         drop(adapter(&engine).read(Keyspace::rotate_memtable_and_wait));
     }
     wait_until("a commit has waited for the repair", || {
-        engine.commit(&versioned_puts(1..2, 2), Persist::Now).unwrap();
+        engine
+            .commit(&versioned_puts(1..2, 2), Persist::Now)
+            .unwrap();
         !engine.reader.gaps().is_empty()
     });
     let engine = reopened(&dir, engine);
@@ -378,7 +386,9 @@ fn scan_skips_other_buckets_and_stops_before_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     engine.reader.queue().update(|state| state.stop = true);
-    let writes: Vec<_> = (0..30).map(|token| put_in_bucket(1 + token % 3, token)).collect();
+    let writes: Vec<_> = (0..30)
+        .map(|token| put_in_bucket(1 + token % 3, token))
+        .collect();
     let table = write_sstable(&mut engine, &writes);
     corrupt(&table, &value(16, 2)[..32]);
     for (only, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
@@ -390,7 +400,9 @@ fn scan_skips_other_buckets_and_stops_before_corruption() {
         let page = engine.scan(Table::Objects, &bounds).unwrap();
         assert_eq!((page.items.len(), page.more), (10, false));
     }
-    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
+    let page = engine
+        .scan(Table::Objects, &ScanBounds::whole_table())
+        .unwrap();
     assert!(page.more && page.items.len() <= 16);
     assert!(
         page.items

@@ -145,7 +145,11 @@ impl SpaceReclaimer<'_> {
 
     /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
     /// the copies take half of the free disk space.
-    fn rewrite_next_tables(&self, usages: &[TableUsage], done: &mut usize) -> SpaceResult<Vec<RewrittenTable>> {
+    fn rewrite_next_tables(
+        &self,
+        usages: &[TableUsage],
+        done: &mut usize,
+    ) -> SpaceResult<Vec<RewrittenTable>> {
         let keyspace = self.keyspace()?;
         let folder = self.writer.lock().directory.drafts_path();
         let mut drafts = Vec::new();

@@ -97,7 +97,8 @@ fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
         is_partitioned,
     };
     let entries = Scanner::new(table, blocks, compression, 0)?;
-    let draft = RewrittenTable::write_with_format(&directory.drafts_path(), table, format, entries)?;
+    let draft =
+        RewrittenTable::write_with_format(&directory.drafts_path(), table, format, entries)?;
     let saved_as = directory.keep_corrupt_table(table)?;
     draft.install()?;
     block_loss::log_repair(table, &saved_as, 0);

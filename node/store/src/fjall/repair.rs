@@ -21,10 +21,10 @@ use super::{
 };
 use crate::disk::{
     adapter::EngineAdapter as _,
-    key_layout::KeyRange,
-    block_loss,
-    maintenance::RepairError,
     bad_sectors::{BadSectors, is_eio},
+    block_loss,
+    key_layout::KeyRange,
+    maintenance::RepairError,
     writer::{SharedWriter, Writer},
 };
 
@@ -219,7 +219,11 @@ fn commit_loss(
     for range in lost {
         for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(block_loss::invalidate_row(&*view, &entry.key.user_key, &value));
+            batch.extend(block_loss::invalidate_row(
+                &*view,
+                &entry.key.user_key,
+                &value,
+            ));
         }
     }
     batch.extend(block_loss::writes_for_loss(writer, &*view, &*view, lost)?);

@@ -21,10 +21,10 @@ use super::{
 use crate::{
     directory::DataDirectory,
     disk::{
-        adapter::{EngineAdapter, CommitBatch, ReadError, EngineView, read_commit_number},
+        adapter::{CommitBatch, EngineAdapter, EngineView, ReadError, read_commit_number},
         key_layout::SEQUENCE_KEY,
-        maintenance::{WriteError, MaintenanceQueue},
-        statistics::{WriteStalls, Statistics},
+        maintenance::{MaintenanceQueue, WriteError},
+        statistics::{Statistics, WriteStalls},
         wal_watch::WalWatch,
     },
     engine::{CommitError, Persist},
@@ -109,7 +109,8 @@ impl RocksAdapter {
     pub(super) fn reopen_read_only(&self) -> Result<(), ReadError> {
         self.close_database();
         let database = Database::open_read_only(&self.engine_dir, self.options)?;
-        if read_commit_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence()) {
+        if read_commit_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence())
+        {
             return Err(self.fail_on_lost_commits());
         }
         self.replace_database(database);
@@ -176,7 +177,9 @@ impl RocksAdapter {
         options.set_no_slowdown(true);
         match self.db()?.write_opt(build(), &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => {}
-            outcome => return outcome.map_err(|error| self.on_write_error("commit", error.as_ref())),
+            outcome => {
+                return outcome.map_err(|error| self.on_write_error("commit", error.as_ref()));
+            }
         }
         self.stalls.measure(|| {
             let errors = self.int_property("background-errors");

@@ -8,7 +8,7 @@ use rocksdb::{DB, LiveFile, ReadOptions};
 use super::settings;
 use crate::{
     disk::{
-        adapter::{Entries, ReadError, EngineView},
+        adapter::{EngineView, Entries, ReadError},
         key_layout::KeyRange,
     },
     options::DiskOptions,

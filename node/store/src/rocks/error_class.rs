@@ -56,7 +56,9 @@ impl From<rocksdb::Error> for ReadError {
     fn from(error: rocksdb::Error) -> Self {
         match ErrorClass::of(error.as_ref()) {
             ErrorClass::Corrupt => Self::Corrupt(error.into()),
-            ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => Self::Io(error.into()),
+            ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => {
+                Self::Io(error.into())
+            }
         }
     }
 }

@@ -52,7 +52,9 @@ fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
 #[test]
 #[ignore = "starts child processes"]
 fn deletes_free_space_on_full_disk() {
-    let Some(disk) = rerun_on_small_disk() else { return };
+    let Some(disk) = rerun_on_small_disk() else {
+        return;
+    };
     let (mut engine, _) = DiskEngine::open(&disk, options(8 << 20)).unwrap();
     let mut count = 0;
     let mut rejections = 0;
@@ -63,7 +65,9 @@ fn deletes_free_space_on_full_disk() {
         }
         rejections += 1;
         // A slow compaction causes early refusals, and may have ended since the last of them.
-        count > 1_500 && rejections > 10 && engine.reader().statistics().pending_compaction_bytes == 0
+        count > 1_500
+            && rejections > 10
+            && engine.reader().statistics().pending_compaction_bytes == 0
     });
     for number in 0..count {
         wait_until("a delete is accepted", || {
@@ -77,7 +81,9 @@ fn deletes_free_space_on_full_disk() {
 #[test]
 #[ignore = "starts child processes"]
 fn commits_resume_after_enospc_in_wal_flush_or_compaction() {
-    let Some(disk) = rerun_on_small_disk() else { return };
+    let Some(disk) = rerun_on_small_disk() else {
+        return;
+    };
     let (dir, ballast) = (disk.join("data"), disk.join("ballast"));
     let (mut engine, _) = DiskEngine::open(&dir, options(0)).unwrap();
     let mut count = 0;

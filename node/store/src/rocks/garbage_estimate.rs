@@ -63,7 +63,8 @@ pub(super) fn save(engine: &Path, spans: &[GarbageSpan]) -> bool {
         .iter()
         .map(|span| (&span.first, &span.last, span.dead_bytes))
         .collect();
-    rmp_serde::to_vec(&spans).is_ok_and(|bytes| fs::write(engine.join(ESTIMATE_FILE), bytes).is_ok())
+    rmp_serde::to_vec(&spans)
+        .is_ok_and(|bytes| fs::write(engine.join(ESTIMATE_FILE), bytes).is_ok())
 }
 
 impl GarbageEstimate {
@@ -78,7 +79,11 @@ impl GarbageEstimate {
         let bytes = fs::read(engine.join(ESTIMATE_FILE)).unwrap_or_default();
         let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
         for (first, last, dead_bytes) in spans {
-            garbage.add_span(&GarbageSpan { first, last, dead_bytes });
+            garbage.add_span(&GarbageSpan {
+                first,
+                last,
+                dead_bytes,
+            });
         }
         garbage
     }
@@ -93,7 +98,11 @@ impl GarbageEstimate {
     }
 
     /// Estimates the bytes that a batch is about to free, by key.
-    pub(super) fn sample<'a>(&mut self, db: &DB, batch: &'a CommitBatch<'_>) -> Vec<(&'a [u8], u64)> {
+    pub(super) fn sample<'a>(
+        &mut self,
+        db: &DB,
+        batch: &'a CommitBatch<'_>,
+    ) -> Vec<(&'a [u8], u64)> {
         let mut freed = Vec::new();
         for (key, value) in &batch.changes {
             if value.is_some_and(|value| value.len() > TOMBSTONE_BYTES_MAX) {

@@ -34,9 +34,9 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
     for tick in 1..u64::MAX {
         rocks.queue.sleep_until_needed(TICK);
         rocks.replace_deleted_wal();
-        rocks.queue.run_repair(&rocks.dir, |request| {
-            repair(rocks, writer, &request.error)
-        });
+        rocks
+            .queue
+            .run_repair(&rocks.dir, |request| repair(rocks, writer, &request.error));
         // No commit follows a request to stop, so the estimate is then final.
         let must_stop = rocks.queue.state().stop;
         let spans = rocks.garbage().spans();
@@ -48,7 +48,8 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
         }
         let state = rocks.queue.state();
         let needs_repair = state.repair_request.is_some();
-        let request_seq = Some(state.requested_compaction).filter(|request_seq| *request_seq > state.compaction.completed_request);
+        let request_seq = Some(state.requested_compaction)
+            .filter(|request_seq| *request_seq > state.compaction.completed_request);
         drop(state);
         let is_writable = rocks.check_background_error().is_ok();
         let has_space = |free| free >= 4 * memtable_bytes(rocks.options);
@@ -81,7 +82,8 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
             && tick.is_multiple_of(GARBAGE_CHECK_TICKS)
             && !needs_repair
             && let Some(span) = choose_span(rocks).or_else(|| {
-                (is_disk_low(rocks) && mem::take(&mut has_unknown_garbage)).then(|| GarbageSpan::everything(0))
+                (is_disk_low(rocks) && mem::take(&mut has_unknown_garbage))
+                    .then(|| GarbageSpan::everything(0))
             })
         {
             match reclaim(rocks, span) {
@@ -115,7 +117,8 @@ fn choose_span(rocks: &RocksAdapter) -> Option<GarbageSpan> {
     candidates.push(GarbageSpan::everything(
         candidates.iter().map(|span| span.dead_bytes).sum(),
     ));
-    let ReclaimThreshold { bytes_min, divisor } = ReclaimThreshold::new(is_disk_low(rocks), is_busy);
+    let ReclaimThreshold { bytes_min, divisor } =
+        ReclaimThreshold::new(is_disk_low(rocks), is_busy);
     let db = rocks.db().ok()?;
     let cost = |span: &GarbageSpan| {
         let sizes = db.get_approximate_sizes(&[rocksdb::Range::new(&span.first, &span.last)]);

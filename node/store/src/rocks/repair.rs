@@ -19,18 +19,17 @@ use super::{
     adapter::RocksAdapter,
     database::{COMMIT_COUNT_KEY, Database},
     error_class::{ErrorClass, table_in_error},
-    manifest,
+    manifest, settings,
     tolerant_scan::{self, ScanItem},
-    settings,
 };
 use crate::{
     directory::free_bytes,
     disk::{
-        adapter::{Entries, Entry, ReadError, EngineView as _},
-        key_layout::{KeyRange, SEQUENCE_KEY, engine_key},
-        block_loss,
-        maintenance::RepairError,
+        adapter::{EngineView as _, Entries, Entry, ReadError},
         bad_sectors::BadSectors,
+        block_loss,
+        key_layout::{KeyRange, SEQUENCE_KEY, engine_key},
+        maintenance::RepairError,
         writer::{SharedWriter, Writer},
     },
     options::MIB,
@@ -65,7 +64,11 @@ pub(super) fn repair(
     if table_in_error(error).is_some() && !is_confirmed && rocks.check_background_error().is_ok() {
         return Ok(false);
     }
-    let needed: u64 = repair.corrupt_files.iter().map(|file| file.size as u64).sum();
+    let needed: u64 = repair
+        .corrupt_files
+        .iter()
+        .map(|file| file.size as u64)
+        .sum();
     if free_bytes(&rocks.dir)? < needed + MIB {
         return Err(RepairError::NoSpace);
     }
@@ -162,7 +165,10 @@ impl Repair<'_> {
                 };
                 self.bad_sectors.push(found);
             }
-            ErrorClass::Corrupt | ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => return Ok(false),
+            ErrorClass::Corrupt
+            | ErrorClass::BadSector
+            | ErrorClass::NoSpace
+            | ErrorClass::Other => return Ok(false),
         }
         self.corrupt_files.extend((!is_known).then_some(file));
         Ok(true)
@@ -283,7 +289,9 @@ impl Repair<'_> {
         for entry in fs::read_dir(&self.rocks.engine_dir)? {
             let entry = entry?;
             let (name, from) = (entry.file_name(), entry.path());
-            if !entry.file_type()?.is_file() || self.corrupt_files.iter().any(|file| *file.name == name) {
+            if !entry.file_type()?.is_file()
+                || self.corrupt_files.iter().any(|file| *file.name == name)
+            {
                 continue;
             }
             if from.extension().is_some_and(|extension| extension == "sst") {
@@ -362,7 +370,8 @@ impl Repair<'_> {
                 self.ignore_known_loss(error)?;
                 let changes = block_loss::invalidate_row(draft.database, key, value);
                 draft.invalidated_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
-                if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes {
+                if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes
+                {
                     self.check_unchanged(corrupt, Vec::new())?;
                     let reason =
                         "an unreadable SSTable may have superseded a large part of the store";
@@ -382,7 +391,9 @@ impl Repair<'_> {
     ) -> Result<(), AttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.ignore_known_loss(tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?)?;
+            self.ignore_known_loss(
+                tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
+            )?;
         }
         let checked = self
             .bad_sectors
@@ -462,7 +473,9 @@ impl From<ReadError> for RepairError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Corrupt(reason) => Self::Unrepairable(reason),
-            ReadError::Io(reason) if ErrorClass::of(&reason) == ErrorClass::NoSpace => Self::NoSpace,
+            ReadError::Io(reason) if ErrorClass::of(&reason) == ErrorClass::NoSpace => {
+                Self::NoSpace
+            }
             ReadError::Io(reason) => Self::Io(reason),
         }
     }

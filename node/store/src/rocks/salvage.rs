@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     disk::adapter::EngineView as _,
-    salvage::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions},
+    salvage::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions},
 };
 
 const OPEN_FILES_MAX: i32 = 256;

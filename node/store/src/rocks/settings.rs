@@ -120,7 +120,11 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
     options.set_level_zero_slowdown_writes_trigger(24);
     options.set_level_zero_stop_writes_trigger(40);
     options.set_max_compaction_bytes(16 * store.table_bytes);
-    options.add_compact_on_deletion_collector_factory(2 * DELETION_MARKERS_MAX, DELETION_MARKERS_MAX, 0.0);
+    options.add_compact_on_deletion_collector_factory(
+        2 * DELETION_MARKERS_MAX,
+        DELETION_MARKERS_MAX,
+        0.0,
+    );
     // The last level has nine tenths of the data; the others are rewritten too often for zstd.
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    ScanBounds, DiskEngine, Engine as _, EngineKind, OpenReport, Persist,
+    DiskEngine, Engine as _, EngineKind, OpenReport, Persist, ScanBounds,
     conformance::support::{BlockKind, LsmLevel, compact, find_bytes, wait_until},
     directory::corruption_report_path,
     options::MIB,
@@ -231,7 +231,10 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
 #[test]
 fn corrupt_or_missing_file_causes_no_silent_loss() {
     let original = populated_dir();
-    assert_eq!(reopen_and_check(&copy(&original), "intact").lost_writes, None);
+    assert_eq!(
+        reopen_and_check(&copy(&original), "intact").lost_writes,
+        None
+    );
     let mut random = Pcg64Mcg::new(3);
     for (nth, file) in files(&original, "").iter().enumerate() {
         let length = file.metadata().unwrap().len();
@@ -551,7 +554,9 @@ fn memory_open_files_and_wal_stay_within_limits() {
     for first in (0..20_000).step_by(200) {
         put(&mut engine, first..first + 200);
     }
-    wait_until("old WALs are deleted", || file_bytes(&dir, ".log") < 3 * MIB);
+    wait_until("old WALs are deleted", || {
+        file_bytes(&dir, ".log") < 3 * MIB
+    });
     assert_eq!(compact(&engine), None);
     assert!((0..20_000).all(|number| engine.get(Table::Objects, &key(number)).unwrap().is_some()));
     let statistics = engine.reader.statistics();

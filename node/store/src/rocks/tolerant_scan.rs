@@ -9,7 +9,7 @@ use quorate_core::model::key::successor;
 
 use super::error_class::block_in_error;
 use crate::disk::{
-    adapter::{Entry, ReadError, EngineView},
+    adapter::{EngineView, Entry, ReadError},
     key_layout::KeyRange,
 };
 
@@ -21,7 +21,10 @@ pub(super) enum ScanItem {
 }
 
 /// Returns the rows and the unreadable parts of a key range, in ascending order.
-pub(super) fn scan_items(view: &dyn EngineView, mut remaining: KeyRange) -> impl Iterator<Item = ScanItem> {
+pub(super) fn scan_items(
+    view: &dyn EngineView,
+    mut remaining: KeyRange,
+) -> impl Iterator<Item = ScanItem> {
     let mut open = None;
     iter::from_fn(move || {
         loop {

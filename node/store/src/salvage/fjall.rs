@@ -14,7 +14,7 @@ use lsm_tree::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::source::{SalvagedEntry, FileErrors, SalvageSource, files_with_extensions};
+use super::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
 
 /// The last bytes of every batch in a journal.
 const TRAILER: &[u8] = b"FJL\x03";

@@ -3,9 +3,9 @@
 use std::{fs, path::Path, process::Stdio};
 
 use quorate_harness::{
-    DevCluster, parse_output,
+    DevCluster,
     cli_output::{export, stdout_of},
-    signal, spawn, wait_until, words,
+    parse_output, signal, spawn, wait_until, words,
 };
 use serde_json::json;
 

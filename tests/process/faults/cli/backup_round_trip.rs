@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_harness::{DevCluster, http::HttpClient, cli_output::export, wait_until, words};
+use quorate_harness::{DevCluster, cli_output::export, http::HttpClient, wait_until, words};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Map, Value, json};

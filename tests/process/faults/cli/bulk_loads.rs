@@ -7,7 +7,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{DevCluster, parse_output, cli_output::export, wait_until, words};
+use quorate_harness::{DevCluster, cli_output::export, parse_output, wait_until, words};
 
 const KEYS: usize = 3_000;
 
@@ -21,7 +21,9 @@ fn tsv_lines(keys: usize) -> String {
 
 /// Checks that the bucket has exactly these lines, and so no siblings.
 fn assert_exports(dev: &DevCluster, bucket: &str, lines: &str) {
-    let exported = dev.text_command(&["export", bucket, "--format", "tsv"]).output();
+    let exported = dev
+        .text_command(&["export", bucket, "--format", "tsv"])
+        .output();
     let exported = String::from_utf8(exported.unwrap().stdout).unwrap();
     let [found, expected] = [exported.as_str(), lines].map(|text| {
         let mut lines: Vec<&str> = text.lines().collect();
@@ -74,7 +76,10 @@ fn killed_restore_rechecks_every_key() {
             .spawn()
             .unwrap();
         wait_until("a part is restored", || {
-            let listed = dev.text_command(&words("keys copy --limit 1")).output().unwrap();
+            let listed = dev
+                .text_command(&words("keys copy --limit 1"))
+                .output()
+                .unwrap();
             restored = String::from_utf8(listed.stdout).unwrap();
             !restored.trim().is_empty()
         });

@@ -10,10 +10,9 @@ use std::{
 
 use quorate_harness::{
     DevCluster,
-    engine_files::{list_files, sstables},
-    on_each_engine,
     cli_output::{export, stdout_of},
-    quorate, wait_until, words,
+    engine_files::{list_files, sstables},
+    on_each_engine, quorate, wait_until, words,
 };
 
 const KEYS: usize = 100;

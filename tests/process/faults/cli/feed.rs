@@ -2,7 +2,7 @@
 
 use std::{fs, process::Stdio};
 
-use quorate_harness::{DevCluster, parse_output, http::metrics, signal, wait_until, words};
+use quorate_harness::{DevCluster, http::metrics, parse_output, signal, wait_until, words};
 
 /// Returns the sorted lines that a command prints.
 fn lines(dev: &DevCluster, line: &str) -> Vec<String> {
@@ -20,7 +20,8 @@ fn lines(dev: &DevCluster, line: &str) -> Vec<String> {
 
 fn fill(dev: &DevCluster, keys: usize) {
     let text: String = (0..keys).map(|n| n.to_string() + "\tfirst\n").collect();
-    let imported = parse_output(&dev.run_with_stdin(&words("import default - --format tsv"), text.as_bytes()));
+    let imported =
+        parse_output(&dev.run_with_stdin(&words("import default - --format tsv"), text.as_bytes()));
     assert_eq!(imported.json["imported"], keys);
 }
 
@@ -101,10 +102,14 @@ fn incremental_backup_uses_feed_instead_of_listing() {
         let is_listing = |line: &&str| line.starts_with(r#"quorate_requests_total{op="keys""#);
         let of_node = |number| {
             let metrics = metrics(&dev, number);
-            let counts = metrics
-                .lines()
-                .filter(is_listing)
-                .map(|line| json_line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
+            let counts = metrics.lines().filter(is_listing).map(|line| {
+                json_line
+                    .rsplit(' ')
+                    .next()
+                    .unwrap()
+                    .parse::<usize>()
+                    .unwrap()
+            });
             counts.sum::<usize>()
         };
         (1..=3).map(of_node).sum()

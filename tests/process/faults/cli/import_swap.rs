@@ -69,7 +69,10 @@ async fn indexes_and_feeds_follow_swap_and_rollback() {
     assert_eq!(error.code().as_str(), "resync");
 
     assert_eq!(
-        key_count(&dev, bulk_loads(&dev)["kept"][0]["contents"].as_str().unwrap()),
+        key_count(
+            &dev,
+            bulk_loads(&dev)["kept"][0]["contents"].as_str().unwrap()
+        ),
         3
     );
     dev.fails(2, "invalid_argument", &words("bucket free default"));
@@ -99,7 +102,10 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
     )
     .unwrap();
     assert!(!dev.output(&swap_args("cut")).status.success());
-    assert_eq!((bulk_loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
+    assert_eq!(
+        (bulk_loads(&dev), key_count(&dev, "default")),
+        (Value::Null, 1)
+    );
     dev.ok(&words("bucket create locks --mode strong"));
     dev.fails(
         2,

@@ -43,7 +43,11 @@ fn import_survives_node_kill_and_keeps_last_line_per_key() {
             .split_inclusive(|b| *b == b'\n')
             .collect();
         expected_lines.sort_unstable();
-        assert!(exported == expected_lines, "{} of {KEYS} values", exported.len());
+        assert!(
+            exported == expected_lines,
+            "{} of {KEYS} values",
+            exported.len()
+        );
         let again = lines.concat();
         let again = dev.run_with_stdin(
             &["import", "default", "-", "--format", "tsv"],

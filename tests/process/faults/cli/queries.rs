@@ -1,6 +1,6 @@
 //! Collections and indexes of many pages, through kills, a ring change, a lost disk and a backup.
 
-use quorate_harness::{DevCluster, parse_output, cli_output::json_lines, words};
+use quorate_harness::{DevCluster, cli_output::json_lines, parse_output, words};
 use serde_json::Value;
 
 fn sort_keys(dev: &DevCluster, line: &str) -> Vec<String> {
@@ -97,7 +97,10 @@ fn index_stays_correct_after_ring_change_and_disk_loss() {
     dev.ok(&words(
         r#"put orders bo --sort 0009 --context last {"total":[-1.5,7]}"#,
     ));
-    assert_eq!(sort_keys(&dev, "find orders by-total --to 1"), ["0009", "0000"]);
+    assert_eq!(
+        sort_keys(&dev, "find orders by-total --to 1"),
+        ["0009", "0000"]
+    );
     assert_eq!(count(&dev, "find orders by-total 9"), 0);
 
     dev.ok(&words("dev add"));

@@ -32,10 +32,7 @@ fn assert_locked_out(dev: &DevCluster) {
         assert!(![0, 2].contains(&tried.exit), "{line}: {}", tried.json);
     }
     assert!(!run_on_n1(dev, "bucket list").to_string().contains("loot"));
-    assert_eq!(
-        dev.run_on(1, &words("get accounts anna")).values(),
-        ["100"]
-    );
+    assert_eq!(dev.run_on(1, &words("get accounts anna")).values(), ["100"]);
 }
 
 #[test]
@@ -69,10 +66,7 @@ fn stolen_node_is_locked_out_and_its_name_can_be_reused() {
     ));
     dev.node("start", 3);
     change_ring(&dev, "join n3");
-    assert_eq!(
-        dev.run_on(3, &words("get accounts anna")).values(),
-        ["100"]
-    );
+    assert_eq!(dev.run_on(3, &words("get accounts anna")).values(), ["100"]);
 
     wait_until("clients discover the successor", is_listed);
 
@@ -139,11 +133,7 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     assert_eq!(dev.ok(&words("get kept k")).values(), ["survivor"]);
     assert_eq!(dev.ok(&words("get shared k --r 3")).values(), ["late"]);
     other("bucket create new");
-    assert!(
-        dev.run_on(2, &words("get new k --r 3"))
-            .values()
-            .is_empty()
-    );
+    assert!(dev.run_on(2, &words("get new k --r 3")).values().is_empty());
     // The revocation has survived, so only the second command has nothing to undo.
     assert!(other("access reinstate thief")["warning"].is_null());
     assert!(other("access reinstate thief")["warning"].is_string());

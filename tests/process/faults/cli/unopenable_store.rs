@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_harness::{
-    DevCluster, copy_dir, http::metrics, on_each_engine, cli_output::stdout_of, wait_until, words,
+    DevCluster, cli_output::stdout_of, copy_dir, http::metrics, on_each_engine, wait_until, words,
 };
 use serde_json::Value;
 

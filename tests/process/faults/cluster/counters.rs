@@ -107,8 +107,9 @@ async fn retried_increments_count_once_under_kills_and_partitions() {
         client.await.unwrap();
     }
     dev.ok(&["repair", "--wait"]);
-    let [acknowledged, retried, unknown] = [&tally.acknowledged, &tally.retried, &tally.unknown_outcomes]
-        .map(|count| count.load(Ordering::Relaxed));
+    let [acknowledged, retried, unknown] =
+        [&tally.acknowledged, &tally.retried, &tally.unknown_outcomes]
+            .map(|count| count.load(Ordering::Relaxed));
     let mut sum = 0;
     for key in 0..COUNTERS {
         let got = nodes[1]

@@ -61,7 +61,11 @@ fn wiped_node_is_rebuilt_without_stale_reads() {
     dev.node("start", 2);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
+        assert_eq!(
+            get_value(&dev, &key, "2").as_deref(),
+            Some("before"),
+            "{key}"
+        );
     }
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
@@ -69,7 +73,11 @@ fn wiped_node_is_rebuilt_without_stale_reads() {
     dev.node("kill", 3);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
+        assert_eq!(
+            get_value(&dev, &key, "2").as_deref(),
+            Some("before"),
+            "{key}"
+        );
     }
     // n2 also votes on ring changes again: with n3 down, the majority needs it.
     dev.ok(&["ring", "stage", "weight", "n1", "2"]);

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, fs};
 
-use quorate_harness::{DevCluster, cli_output::export, words, checked_writers::with_writers};
+use quorate_harness::{DevCluster, checked_writers::with_writers, cli_output::export, words};
 
 use super::data_directories::{data_dir, data_dir_id, wait_until_rebuilt};
 

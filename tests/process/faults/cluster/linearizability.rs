@@ -150,7 +150,10 @@ fn make_one_read_stale(history: &mut [TimedOperation]) {
     let mut reads = history
         .iter_mut()
         .filter(|one| matches!(one.operation, Read(..)));
-    reads.find(|one| one.began_at > new.ended_at).unwrap().operation = Read(Okay, Some(old.began_at));
+    reads
+        .find(|one| one.began_at > new.ended_at)
+        .unwrap()
+        .operation = Read(Okay, Some(old.began_at));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,9 @@ use std::{
 
 use quorate_harness::{DevCluster, copy_dir, wait_until, words};
 
-use super::data_directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
+use super::data_directories::{
+    data_dir, data_dir_id, get_value, put, status_row, wait_until_rebuilt,
+};
 
 /// A node that the test has started with `quorate serve`. Dropping this kills it.
 struct ServeProcess(Child);
@@ -130,7 +132,10 @@ fn rebootstrapped_node_rejoins_automatically_only_if_recent() {
     dev.node("start", 2);
     dev.node("start", 3);
     wait_until("n2 stops", || !dev.is_running(2));
-    assert_eq!(ServeProcess::start(&dev, "node2/node.toml").exit_code(), Some(2));
+    assert_eq!(
+        ServeProcess::start(&dev, "node2/node.toml").exit_code(),
+        Some(2)
+    );
     wait_until_rejoined(&dev, 1);
     let _n2 = ServeProcess::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
     wait_until_rejoined(&dev, 2);
@@ -215,8 +220,8 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
             &data_dir(&dev, number),
         );
     }
-    let nodes =
-        [1, 2, 3, 4].map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
+    let nodes = [1, 2, 3, 4]
+        .map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
     dev.retry(&words("repair --wait"));
     dev.retry(&words("verify"));
     run("put locks k after");

@@ -33,16 +33,24 @@ struct RedisHistory {
 
 /// Increments a counter and pushes to a list until `stop` is set. After an unknown outcome, the
 /// client moves to the next node.
-fn run_client(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -> RedisHistory {
+fn run_client(
+    addresses: &[SocketAddr],
+    token: &str,
+    client: u16,
+    stop: &AtomicBool,
+) -> RedisHistory {
     let mut history = RedisHistory::default();
     let mut connection = None;
     let mut turn = usize::from(client);
     let deadline = Instant::now() + WAIT_MAX;
     // A slow machine needs longer than the faults last to produce enough history.
-    while !stop.load(Ordering::Relaxed) || (history.incr_results.len() < 20 && Instant::now() < deadline) {
+    while !stop.load(Ordering::Relaxed)
+        || (history.incr_results.len() < 20 && Instant::now() < deadline)
+    {
         let Some(open) = &mut connection else {
             turn += 1;
-            connection = RedisClient::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
+            connection =
+                RedisClient::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
             continue;
         };
         let element = format!("{client}.{}", history.pushed.len());
@@ -53,7 +61,9 @@ fn run_client(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicB
                 .as_ref()
                 .is_none_or(|response| has_prefix(response, "-UNKNOWN"))
         };
-        history.incr_results.extend(sum.as_ref().and_then(Value::as_u64));
+        history
+            .incr_results
+            .extend(sum.as_ref().and_then(Value::as_u64));
         history.unknown_incrs += u64::from(is_unknown(&sum));
         if pushed.as_ref().is_some_and(Value::is_u64) {
             history.pushed.push((element, true));
@@ -107,16 +117,15 @@ fn acked_redis_commands_apply_exactly_once_under_faults() {
         .unwrap()
         .parse()
         .expect("a number");
-    let mut sums: Vec<u64> = history.iter().flat_map(|history| history.incr_results.clone()).collect();
+    let mut sums: Vec<u64> = history
+        .iter()
+        .flat_map(|history| history.incr_results.clone())
+        .collect();
     let acked = sums.len();
     let unknown = history.iter().map(|t| t.unknown_incrs).sum::<u64>();
     sums.sort_unstable();
     sums.dedup();
-    assert_eq!(
-        sums.len(),
-        acked,
-        "two increments were told the same sum"
-    );
+    assert_eq!(sums.len(), acked, "two increments were told the same sum");
     let possible = acked as u64..=acked as u64 + unknown;
     assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
 

@@ -56,7 +56,11 @@ fn redis_memory_and_script_time_are_bounded_per_user() {
     let straight = format!("local s, x = ('1'):rep(8e6) {}", "x=s+1 ".repeat(10_000));
     assert_error(attacker, &["EVAL_RO", &straight, "0"], "limit of time");
     assert_eq!(call(attacker, &["SADD", "set", &"m".repeat(100_000)]), 1);
-    assert_error(attacker, &["SRANDMEMBER", "set", "-100000"], "exceed 16 MiB");
+    assert_error(
+        attacker,
+        &["SRANDMEMBER", "set", "-100000"],
+        "exceed 16 MiB",
+    );
 
     let lock = call(other, &["SCRIPT", "LOAD", "return 1"]);
     let load = |number| {

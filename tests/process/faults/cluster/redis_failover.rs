@@ -114,7 +114,10 @@ fn node_without_quorum_rejects_only_databases_it_cannot_serve() {
     blocked.send("BLPOP jobs 0");
     dev.ok(&words("dev cut n3"));
     wait_until("database 0 is strong", || is_down(kept.call("PING")));
-    assert!(has_prefix(&blocked.read(), "-"), "the pop ends with an error");
+    assert!(
+        has_prefix(&blocked.read(), "-"),
+        "the pop ends with an error"
+    );
     assert_eq!(kept.call("SELECT 1"), "+OK");
     assert_eq!(kept.call("PING"), "+PONG");
     assert_eq!(kept.call("SET k v"), "+OK");

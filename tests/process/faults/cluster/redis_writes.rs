@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, thread};
 
 use quorate_harness::{
     DevCluster,
-    redis::{RedisClient, has_prefix, encode},
+    redis::{RedisClient, encode, has_prefix},
     wait_until, words,
 };
 use serde_json::{Value, json};

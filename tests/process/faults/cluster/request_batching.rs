@@ -51,7 +51,9 @@ fn requests_on_separate_connections_share_peer_messages() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     // HTTP connects last, because a connection must send its first request soon.
-    let redis: Vec<_> = (0..PAIRS).map(|_| RedisClient::open_ready(&dev, 1)).collect();
+    let redis: Vec<_> = (0..PAIRS)
+        .map(|_| RedisClient::open_ready(&dev, 1))
+        .collect();
     let with_http = |redis| (redis, BufReader::new(web.connect()));
     let mut clients: Vec<_> = redis.into_iter().map(with_http).collect();
     let sent = || web.metrics()["quorate_peer_messages_sent_total"];

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use quorate_client::Client;
-use quorate_harness::{DevCluster, wait_until, checked_writers::sleep_during_fault};
+use quorate_harness::{DevCluster, checked_writers::sleep_during_fault, wait_until};
 
 const CLIENTS: usize = 8;
 

@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use quorate_harness::{DevCluster, copy_dir, cli_output::export, spawn, wait_until, words};
+use quorate_harness::{DevCluster, cli_output::export, copy_dir, spawn, wait_until, words};
 use serde_json::{Value, json};
 
-use super::data_directories::{data_dir, data_dir_id, put, status_row, get_value, wait_until_rebuilt};
+use super::data_directories::{
+    data_dir, data_dir_id, get_value, put, status_row, wait_until_rebuilt,
+};
 
 /// Returns the quarantined values of a key on n2, each with its state.
 fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
@@ -43,7 +45,9 @@ fn rolled_back_data_is_quarantined_until_salvaged() {
     dev.ok(&["cluster", "wait-converged"]);
     // The count leaves out quarantined (set-aside) versions that the other replicas still hold, because the
     // operator need not decide about those.
-    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 2);
+    wait_until("it is counted", || {
+        status_row(&dev, "n2")["quarantined"] == 2
+    });
     let replaced = ("first".to_owned(), "replaced".to_owned());
     assert_eq!(quarantined(&dev, "k"), std::slice::from_ref(&replaced));
     assert_eq!(quarantined(&dev, "m"), []);
@@ -96,7 +100,9 @@ fn salvage_restore_all_recovers_unreplicated_writes() {
     dev.retry(&words(r#"patch users old {"a":2,"b":2} --w 1"#));
     dev.retry(&words(r#"patch users new {"c":3} --w 1 --ttl 1h"#));
     quarantine_unreplicated_writes(&dev);
-    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 3);
+    wait_until("it is counted", || {
+        status_row(&dev, "n2")["quarantined"] == 3
+    });
     let missing = ("precious".to_owned(), "missing".to_owned());
     assert_eq!(quarantined(&dev, "alone"), [missing]);
     let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
@@ -147,12 +153,16 @@ fn rerun_of_killed_salvage_neither_duplicates_nor_undeletes() {
         dev.retry(&words(&format!("put default k{key} precious --w 1")));
     }
     quarantine_unreplicated_writes(&dev);
-    wait_until("it is counted", || status_row(&dev, "n2")["quarantined"] == 40);
+    wait_until("it is counted", || {
+        status_row(&dev, "n2")["quarantined"] == 40
+    });
     let first = dev.ok(&words("salvage n2 --limit 1")).json;
     let first = first["listed"][0]["key"].as_str().expect("a key");
     let salvage = words("salvage n2 --restore --all");
     let mut killed = spawn(&mut dev.command(&salvage));
-    wait_until("a key is restored", || get_value(&dev, first, "3").is_some());
+    wait_until("a key is restored", || {
+        get_value(&dev, first, "3").is_some()
+    });
     killed.kill().expect("it is a child");
     killed.wait().expect("it is a child");
     dev.ok(&["delete", "default", first]);

@@ -4,11 +4,12 @@ use std::fs;
 
 use quorate_client::{Client, ConnectError};
 use quorate_harness::{
-    DevCluster, files_containing,
+    DevCluster,
+    checked_writers::with_writers,
+    files_containing,
     http::{HttpClient, metrics},
     redis::{RedisClient, has_prefix},
     wait_until, words,
-    checked_writers::with_writers,
 };
 use serde_json::{Value, json};
 
@@ -183,8 +184,8 @@ fn bucket_data_stays_in_sites_of_its_placement() {
     dev.node("start", 3);
     dev.retry(&words("cluster wait-converged --timeout 2m"));
     assert!(run_in_site(&dev, "us", "get people k0 --value").contains(MARKER));
-    let found =
-        [1, 4, 5].map(|number| !files_containing(&dev.path(&format!("node{number}")), MARKER).is_empty());
+    let found = [1, 4, 5]
+        .map(|number| !files_containing(&dev.path(&format!("node{number}")), MARKER).is_empty());
     assert_eq!(found, [true, false, false]);
     let check = dev.fails(6, "conflict", &words("cluster check --down-site eu"));
     assert!(
@@ -266,7 +267,10 @@ fn replication_factor_grows_and_shrinks_under_load() {
                 .output()
                 .unwrap();
             let message = String::from_utf8_lossy(&output.stdout).to_lowercase();
-            assert!(!message.contains("site") && !message.contains("place"), "{message}");
+            assert!(
+                !message.contains("site") && !message.contains("place"),
+                "{message}"
+            );
         }
     }
 }

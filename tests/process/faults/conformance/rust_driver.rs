@@ -47,7 +47,9 @@ impl RustDriver {
     pub(super) async fn execute(&mut self, verb: &str, mut args: StepArgs) -> Value {
         match verb {
             "connect" => self.state = ClientState::new(self.state.profile.clone(), args),
-            "begin" => self.background_call = Some(self.spawn(text(&args.positional.remove(0)), args)),
+            "begin" => {
+                self.background_call = Some(self.spawn(text(&args.positional.remove(0)), args))
+            }
             "finish" => return self.background_call.take().unwrap().await.unwrap(),
             _ => return self.spawn(verb.to_owned(), args).await.unwrap(),
         }
@@ -141,7 +143,11 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             let edit = move |document: &mut BTreeMap<String, Box<RawValue>>| {
                 document.insert(name.clone(), to_raw_value(&value).unwrap());
             };
-            return bucket.edit_json(word(0), edit).send().await.map(write_to_json);
+            return bucket
+                .edit_json(word(0), edit)
+                .send()
+                .await
+                .map(write_to_json);
         }
         "delete" => {
             return with_options(bucket.delete(word(0)), args)
@@ -149,7 +155,12 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
                 .await
                 .map(write_to_json);
         }
-        "get_many" => return Ok(batch_to_json(batch(args, |it| get(bucket, it)).send().await, read_to_json)),
+        "get_many" => {
+            return Ok(batch_to_json(
+                batch(args, |it| get(bucket, it)).send().await,
+                read_to_json,
+            ));
+        }
         "put_many" | "patch_many" => {
             return Ok(batch_to_json(
                 batch(args, |it| put(bucket, verb, it)).send().await,
@@ -157,19 +168,27 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             ));
         }
         "delete_many" => {
-            let deletes = batch(args, |it| with_options(bucket.delete(text(&it.positional[0])), it));
+            let deletes = batch(args, |it| {
+                with_options(bucket.delete(text(&it.positional[0])), it)
+            });
             return Ok(batch_to_json(deletes.send().await, write_to_json));
         }
         "put" | "patch" => put(bucket, verb, args),
         "add" => with_options(bucket.add(word(0), word(1)), args),
         "increment" => with_options(bucket.increment(word(0), 1), args),
-        "renew" => with_options(bucket.renew(word(0)).ttl(seconds(&args.positional[1])), args),
+        "renew" => with_options(
+            bucket.renew(word(0)).ttl(seconds(&args.positional[1])),
+            args,
+        ),
         _ => panic!("there is no call {verb}"),
     };
     write.send().await.map(write_to_json)
 }
 
-fn batch<O: quorate_client::Operation>(args: &StepArgs, operation: impl Fn(&StepArgs) -> O) -> Batch<O> {
+fn batch<O: quorate_client::Operation>(
+    args: &StepArgs,
+    operation: impl Fn(&StepArgs) -> O,
+) -> Batch<O> {
     args.batch_entries.iter().map(operation).collect()
 }
 
@@ -205,8 +224,7 @@ fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
         let text = value.as_str().filter(|text| !text.is_empty());
         text.map(|text| Context::from_text(text).unwrap())
     };
-    args
-        .options
+    args.options
         .iter()
         .fold(write, |write, (name, value)| match name.as_str() {
             "again" => write.again(text(value).parse().unwrap()),

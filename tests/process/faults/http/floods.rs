@@ -9,7 +9,8 @@ use std::{
 use quorate_harness::{DevCluster, WAIT_MAX, http::HttpClient, wait_until};
 
 use super::capacity::{
-    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_rejected, wait_for_waiters, start_with_low_fd_limit,
+    CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_rejected, start_with_low_fd_limit,
+    wait_for_waiters,
 };
 
 fn attacker(dev: &DevCluster) -> HttpClient {
@@ -36,7 +37,9 @@ fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
 fn unauthenticated_flood_is_evicted_and_times_out() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
-    let probe = web.without_token().request_head("GET", "/health/live", &[], None);
+    let probe = web
+        .without_token()
+        .request_head("GET", "/health/live", &[], None);
     let mut outsiders = Vec::new();
     for _ in 0..600 {
         for (address, bytes) in [
@@ -124,7 +127,9 @@ fn slow_senders_and_readers_block_only_their_own_user() {
         slow.push(stream);
     };
     let upload = [
-        attacker.request_head("PUT", path, &[], Some(4 << 20)).as_bytes(),
+        attacker
+            .request_head("PUT", path, &[], Some(4 << 20))
+            .as_bytes(),
         &value,
     ]
     .concat();

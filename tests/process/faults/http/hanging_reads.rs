@@ -96,9 +96,7 @@ fn hanging_disk_fails_readiness_but_node_still_serves_and_stops() {
 
 on_each_engine!(transient_read_error_is_retried_and_not_counted_as_corruption);
 /// Recovery would replace a record that counts as damaged, and other replicas may have older copies.
-fn transient_read_error_is_retried_and_not_counted_as_corruption(
-    engine: &str,
-) {
+fn transient_read_error_is_retried_and_not_counted_as_corruption(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     let http = HttpClient::new(&dev, 1);
     assert_eq!(http.put("/kv/default/k", b"the only copy", &[]).status, 200);

@@ -88,7 +88,10 @@ fn bench_peers_reports_missing_program_and_busy_port() {
         ("--without valkey", "--without etcd"),
         ("--without etcd,valkey", "--base-port"),
     ] {
-        let output = bench_peers(&dev, line).env("PATH", "/nowhere").output().unwrap();
+        let output = bench_peers(&dev, line)
+            .env("PATH", "/nowhere")
+            .output()
+            .unwrap();
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(
             String::from_utf8_lossy(&output.stderr).contains(advice),

@@ -101,7 +101,9 @@ fn assert_converged(dev: &DevCluster) {
 
 #[test]
 fn membership_churn_under_load_causes_no_errors_or_data_loss() {
-    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
@@ -121,12 +123,18 @@ fn membership_churn_under_load_causes_no_errors_or_data_loss() {
         "{failed:?}"
     );
     assert_converged(&dev);
-    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
+    eprintln!(
+        "{} operations, {} rounds",
+        sum_field(&runs, "ops"),
+        rounds()
+    );
 }
 
 #[test]
 fn kills_during_membership_churn_lose_no_writes() {
-    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
@@ -150,7 +158,11 @@ fn kills_during_membership_churn_lose_no_writes() {
         assert_eq!(sum_field(&runs, wrong), 0, "{wrong}");
     }
     assert_converged(&dev);
-    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
+    eprintln!(
+        "{} operations, {} rounds",
+        sum_field(&runs, "ops"),
+        rounds()
+    );
 }
 
 /// Sleeps for a random time, to vary the moment of a fault or its length.

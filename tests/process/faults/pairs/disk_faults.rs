@@ -165,7 +165,8 @@ impl<'a> FaultyDisk<'a> {
                 || self.has_failed_to_open();
         }
         self.condition(status, "disk_full").is_some()
-            || !self.dev.is_running(self.number) && self.dev.log(self.number).contains("No space left")
+            || !self.dev.is_running(self.number)
+                && self.dev.log(self.number).contains("No space left")
     }
 
     pub(super) fn free_space(&mut self) {

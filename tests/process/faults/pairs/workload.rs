@@ -71,7 +71,9 @@ impl TrackedKey {
             found.push(None);
         }
         assert!(
-            found.iter().all(|round| self.allowed_rounds.contains(round)),
+            found
+                .iter()
+                .all(|round| self.allowed_rounds.contains(round)),
             "key {} of {} with r={replicas} has the rounds {found:?} instead of {:?}",
             self.number,
             self.bucket(),

@@ -1,7 +1,8 @@
 //! Changes the ttl of the counters, and follows the ends that their increments get.
 
 use quorate_core::{
-    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::WindowEnd, node::Node,
+    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::WindowEnd,
+    node::Node,
 };
 use quorate_wire::{BucketChange, BucketOptions};
 
@@ -20,7 +21,11 @@ impl World {
                 ttl_ms: Some(*self.counters.rng.pick(&COUNTER_TTLS_MS)),
                 ..BucketOptions::default()
             };
-            self.send_admin(BucketChange::Set(options).for_bucket(COUNTER_BUCKET).with_timeout(2_000));
+            self.send_admin(
+                BucketChange::Set(options)
+                    .for_bucket(COUNTER_BUCKET)
+                    .with_timeout(2_000),
+            );
         }
     }
 
@@ -35,7 +40,9 @@ impl World {
             self.counters.adopted_at.insert(node, self.now);
         }
         let Event::DotAllocated {
-            op, window_end: Some(end), ..
+            op,
+            window_end: Some(end),
+            ..
         } = event
         else {
             return;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use quorate_core::{model::versions::RECENT_MIN, storage::RecordKey};
 use quorate_wire::{GetReply, Request, UpdateKind, WriteReply, WriteRequest};
 
-use super::{CounterAction, ACTIVE_KEYS, SECOND, remember_read};
+use super::{ACTIVE_KEYS, CounterAction, SECOND, remember_read};
 use crate::{
     oracle::{
-        Violation, CheckResult,
-        sets::{MemberWrite, WriteEffect, MemberHistory, GUARANTEE, MemberResponse},
+        CheckResult, Violation,
+        sets::{GUARANTEE, MemberHistory, MemberResponse, MemberWrite, WriteEffect},
     },
     world::World,
 };
@@ -88,7 +88,12 @@ impl SetMembers {
     }
 
     /// Records that two replicas have acknowledged a write.
-    pub(super) fn record_quorum_ack(&mut self, action: &CounterAction, reply: &WriteReply, now: u64) {
+    pub(super) fn record_quorum_ack(
+        &mut self,
+        action: &CounterAction,
+        reply: &WriteReply,
+        now: u64,
+    ) {
         if let CounterAction::Remove(read) = action {
             for number in &read.seen_writes {
                 self.all[read.member].writes[*number]
@@ -160,7 +165,10 @@ impl World {
         } else {
             clients.members.in_use[position]
         };
-        (CounterAction::ReadMember(member), self.counter_get(false, member))
+        (
+            CounterAction::ReadMember(member),
+            self.counter_get(false, member),
+        )
     }
 
     /// Returns a remove with the context of one of the last reads.
@@ -213,7 +221,10 @@ impl World {
             let mut reads = Vec::new();
             for member in unread {
                 let read = self.counter_get(false, member);
-                reads.push((member, self.begin_counter_op(CounterAction::ReadMember(member), read)));
+                reads.push((
+                    member,
+                    self.begin_counter_op(CounterAction::ReadMember(member), read),
+                ));
             }
             self.run_until(self.now + SECOND);
             reads.retain(|(_, op)| !self.counters.operations[*op].has_response);

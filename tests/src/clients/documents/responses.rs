@@ -6,14 +6,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, ErrorCode, QueryItem, Limit, QueryReply, Response, Version};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, QueryItem, QueryReply, Response, Version};
 
-use super::{DocumentAction, DocumentClients, ITEMS_PER_COLLECTION, RECENT_READS_MAX, RecentRead, Operation, SECOND};
+use super::{
+    DocumentAction, DocumentClients, ITEMS_PER_COLLECTION, Operation, RECENT_READS_MAX, RecentRead,
+    SECOND,
+};
 use crate::{
     clients::feeds::Consumer,
     oracle::{
-        Violation, CheckResult,
-        documents::{DocumentHistory, GUARANTEE, TimedQuorum, ReadInfo, CheckedRead, fields::Fields},
+        CheckResult, Violation,
+        documents::{
+            CheckedRead, DocumentHistory, GUARANTEE, ReadInfo, TimedQuorum, fields::Fields,
+        },
         exempt_if,
     },
     world::{World, key_layout::DOCUMENT_INDEX},
@@ -28,8 +33,13 @@ impl DocumentClients {
         context: Option<&Bytes>,
         reader: ReadInfo,
     ) -> Result<Rc<CheckedRead>, Violation> {
-        let violation =
-            |problem: String| Violation::new(GUARANTEE, reader.at, format!("document {document}: {problem}"));
+        let violation = |problem: String| {
+            Violation::new(
+                GUARANTEE,
+                reader.at,
+                format!("document {document}: {problem}"),
+            )
+        };
         let fields =
             Fields::of(siblings).ok_or_else(|| violation(format!("{siblings:?} is malformed")))?;
         if let Some(settled) = self.final_states.as_mut().filter(|_| reader.is_final) {
@@ -77,7 +87,9 @@ impl DocumentClients {
         page: &QueryReply,
         reader: ReadInfo,
     ) -> CheckResult {
-        for other in (0..self.count()).filter(|other| other / ITEMS_PER_COLLECTION == document / ITEMS_PER_COLLECTION) {
+        for other in (0..self.count())
+            .filter(|other| other / ITEMS_PER_COLLECTION == document / ITEMS_PER_COLLECTION)
+        {
             let sort = self.name(other).sort;
             if let Some(item) = page.items.iter().find(|item| item.sort == sort) {
                 self.check(other, &item.siblings, Some(&item.context), reader)?;
@@ -89,7 +101,12 @@ impl DocumentClients {
     }
 
     /// Checks that the index finds the documents that show a term, and none that has it only as a conflict.
-    fn check_index_hits(&mut self, term: usize, page: &QueryReply, reader: ReadInfo) -> CheckResult {
+    fn check_index_hits(
+        &mut self,
+        term: usize,
+        page: &QueryReply,
+        reader: ReadInfo,
+    ) -> CheckResult {
         let path = format!("/{DOCUMENT_INDEX}");
         let violation = |problem: &str, document: usize| {
             let detail = format!("the index {problem} document {document} for {term}: {page:?}");
@@ -237,11 +254,20 @@ impl World {
 
     /// After all faults have ended: waits until each ttl is over, and reads each document from all replicas.
     pub(crate) fn read_documents(&mut self) -> CheckResult {
-        if let Some(end) = self.documents.all.iter().filter_map(DocumentHistory::expired_by).max() {
+        if let Some(end) = self
+            .documents
+            .all
+            .iter()
+            .filter_map(DocumentHistory::expired_by)
+            .max()
+        {
             self.run_until(end + 1);
         }
         let all = 0..self.documents.count();
-        self.finish_document_reads(all.map(|document| (document, DocumentAction::Get)).collect())
+        self.finish_document_reads(
+            all.map(|document| (document, DocumentAction::Get))
+                .collect(),
+        )
     }
 
     /// Once all replicas agree: each acknowledged write is owed, two nodes must show the same documents,

@@ -68,7 +68,9 @@ impl Fields {
         let mut fields = Self::default();
         for (path, value) in walk(&shown) {
             match value.as_object() {
-                Some(object) => fields.empty_objects.extend(object.is_empty().then_some(path)),
+                Some(object) => fields
+                    .empty_objects
+                    .extend(object.is_empty().then_some(path)),
                 None => fields
                     .leaves
                     .entry(path)
@@ -87,7 +89,10 @@ impl Fields {
                 writes.push(write);
             }
         }
-        Some(Self { json: shown, ..fields })
+        Some(Self {
+            json: shown,
+            ..fields
+        })
     }
 
     /// Returns the write whose leaf is shown at `path`.
@@ -177,6 +182,7 @@ impl FieldChanges {
     }
 
     pub(super) fn must_replace(&self, path: &str) -> bool {
-        self.clears(path) || self.may_replace(path) && self.unchanged.iter().all(|kept| kept != path)
+        self.clears(path)
+            || self.may_replace(path) && self.unchanged.iter().all(|kept| kept != path)
     }
 }

@@ -122,7 +122,8 @@ fn conflicts_must_have_one_winner_and_keep_losing_scalar() {
 
 #[test]
 fn delete_must_remove_exactly_fields_in_its_context() {
-    let mut document = sequential_patches(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
+    let mut document =
+        sequential_patches(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
     let read = document.check(fields(json!({"a": 0, "c": {}}), &[]), ReadInfo::default());
     document.writes[2].context = Some(Rc::new(read.unwrap()));
     accepts(&document, json!({"b": 1}), &[]);

@@ -7,7 +7,7 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 
-use super::{TIMEOUT_MIN, HealthLevel, DETECTION_TIME, SETTLE_TIME};
+use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
 use crate::{
     clients::history::index_of,
     oracle::{Violation, availability::GUARANTEE, exempt, lost_ranges::ReplicaLocator},
@@ -77,8 +77,9 @@ impl World {
         let healthy = self.healthy_group(node, owners, since);
         let is_changing =
             self.rings.newest().phase != Phase::Stable || since <= self.health.ring_changed_at;
-        let serves =
-            |owner: &usize| healthy.contains(owner) && self.is_healthy(*owner, HealthLevel::HasSpace, since);
+        let serves = |owner: &usize| {
+            healthy.contains(owner) && self.is_healthy(*owner, HealthLevel::HasSpace, since)
+        };
         let needs_fallback = options.sloppy && !owners.iter().all(serves);
         let is_busy = |other: usize| {
             (other == node || owners.contains(&other) || needs_fallback)
@@ -143,8 +144,8 @@ impl World {
     ) -> Option<FailureCause> {
         let options = &self.options;
         let attempt = &waiting.attempt;
-        let is_far =
-            nodes.iter().any(|other| !self.is_same_site(node, *other)) || self.network.has_slow_links();
+        let is_far = nodes.iter().any(|other| !self.is_same_site(node, *other))
+            || self.network.has_slow_links();
         // On a busy link that keeps the order, late messages follow each other, and every message waits for
         // nearly the longest delay. What is left of it at this moment says little.
         let is_blocked = |owner: &&usize| {
@@ -164,8 +165,11 @@ impl World {
         });
         let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
         // Nodes avoid a congested link until they notice that it has recovered.
-        let since = waiting.deadline.saturating_sub(attempt.timeout + DETECTION_TIME);
-        let is_short = attempt.timeout < VIABLE_TIMEOUT_MIN || is_far && attempt.timeout < TIMEOUT_MIN;
+        let since = waiting
+            .deadline
+            .saturating_sub(attempt.timeout + DETECTION_TIME);
+        let is_short =
+            attempt.timeout < VIABLE_TIMEOUT_MIN || is_far && attempt.timeout < TIMEOUT_MIN;
         // A short timeout does not explain a refusal that comes long before the deadline.
         let reason = if is_short && waiting.deadline <= self.now + attempt.timeout / 2 {
             "the timeout is too short for the links"
@@ -314,7 +318,8 @@ impl World {
                 && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });
         let away = owners.iter().filter(|owner| {
-            !healthy.contains(owner) && self.health.nodes[**owner].degraded_until <= since + SETTLE_TIME
+            !healthy.contains(owner)
+                && self.health.nodes[**owner].degraded_until <= since + SETTLE_TIME
         });
         others.count().min(away.count())
     }

@@ -2,7 +2,7 @@
 
 use quorate_wire::{ErrorCode, Response};
 
-use super::{TIMEOUT_MIN, HealthLevel, SETTLE_TIME};
+use super::{HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
 use crate::{
     clients::workload::Call,
     oracle::{Violation, corruption::CorruptionLog, exempt_if, feed::PROGRESS_GUARANTEE},
@@ -38,7 +38,9 @@ impl World {
             return;
         }
         let all = 0..self.processes.len();
-        let present: Vec<usize> = all.filter(|other| !self.is_unreachable(node, *other)).collect();
+        let present: Vec<usize> = all
+            .filter(|other| !self.is_unreachable(node, *other))
+            .collect();
         let is_healthy = |one: &usize| {
             let is_connected = |other: &usize| self.are_connected(*one, *other, since);
             self.is_healthy(*one, HealthLevel::HasSpace, since) && present.iter().all(is_connected)

@@ -5,7 +5,7 @@ use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{Limit, Request, Response};
 
 use super::{
-    TIMEOUT_MIN, HealthLevel, JUST_RECOVERED, SETTLE_TIME,
+    HealthLevel, JUST_RECOVERED, SETTLE_TIME, TIMEOUT_MIN,
     failure_causes::{FailureCause, RequestRoute},
 };
 use crate::{
@@ -63,7 +63,11 @@ impl World {
             return;
         }
         if !self.must_serve_strong(node, key, began) {
-            exempt_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
+            exempt_if(
+                self.has_healthy_majority(node, key, began),
+                GUARANTEE,
+                JUST_RECOVERED,
+            );
         } else if let Some(cause) = self.strong_failure_cause(node, key, waiting) {
             self.exempt_rejection(GUARANTEE, route, cause, error);
         } else {
@@ -113,7 +117,9 @@ impl World {
                 Persistent("the asked node or an owner is at a limit")
             } else if self.is_cut_off_in_an_older_ring(node, key, began) {
                 Persistent(OLDER_RING)
-            } else if let Some(cause) = self.persistent_network_cause(node, &owners, &nodes, waiting) {
+            } else if let Some(cause) =
+                self.persistent_network_cause(node, &owners, &nodes, waiting)
+            {
                 cause
             } else if budget < WRITE_HOPS * delay_max && is_late(LinkFault::Delay) {
                 Persistent("late votes can outlast the timeout")
@@ -194,7 +200,11 @@ impl World {
             let healthy_since = self.health.nodes[other].since(HealthLevel::HasSpace);
             let is_connected = |known: &usize| self.are_connected(*known, other, since);
             if healthy_since.is_some_and(|at| at <= since)
-                && !self.corruptions[other].affects_token(self.layout.strong_bucket, token.get(), since)
+                && !self.corruptions[other].affects_token(
+                    self.layout.strong_bucket,
+                    token.get(),
+                    since,
+                )
                 && !self.cannot_register(other, since)
                 && healthy.iter().all(is_connected)
             {

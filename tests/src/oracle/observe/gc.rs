@@ -10,7 +10,7 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{Violation, CheckResult, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::GcEvent},
+    oracle::{CheckResult, Violation, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::GcEvent},
     world::{Event, World, rng::nanos},
 };
 
@@ -81,13 +81,15 @@ impl World {
         let dead = self.purged_vectors.entry(number).or_default();
         dead.join(state.version_vector());
         for index in self.covered_tombstones(number, state.version_vector()) {
-            self.read_oracle.record_purge(&mut self.history, index, None);
+            self.read_oracle
+                .record_purge(&mut self.history, index, None);
             self.history.purged_ops.insert(index);
         }
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
-                self.read_oracle.record_purge(history, index, state.timestamp());
+                self.read_oracle
+                    .record_purge(history, index, state.timestamp());
                 self.history.purged_ops.insert(index);
             }
         }
@@ -103,8 +105,9 @@ impl World {
             vector.covers(dot) || (compacted.is_some_and(|vector| vector.covers(dot)) && !is_kept())
         };
         let dots = self.history.dots[index_of(key)].iter();
-        let dropped =
-            dots.filter(|(dot, index)| self.history.op(**index).is_deleted_or_expired(self.now) && covers(**dot));
+        let dropped = dots.filter(|(dot, index)| {
+            self.history.op(**index).is_deleted_or_expired(self.now) && covers(**dot)
+        });
         dropped.map(|(_, index)| *index).collect()
     }
 

@@ -105,7 +105,8 @@ impl World {
         // A coordinator restarts its writes in a new epoch, and forgets which replicas reported overload.
         let began = self.now.saturating_sub(self.workload.client_timeout());
         let moves = self.health.epoch_at(node, began) != self.health.epoch_at(node, self.now);
-        let is_unresponsive = |sent: &Option<u64>| sent.is_some_and(|sent| sent + UNRESPONSIVE_AFTER <= self.now);
+        let is_unresponsive =
+            |sent: &Option<u64>| sent.is_some_and(|sent| sent + UNRESPONSIVE_AFTER <= self.now);
         let overloaded = self.fallbacks.overloaded.get(&requested);
         if first
             && overloaded.is_some_and(|sent| !is_unresponsive(sent))

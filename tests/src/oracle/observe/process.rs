@@ -7,7 +7,8 @@ use quorate_wire::Response;
 use crate::{
     clients::workload::{Attempt, Call},
     oracle::{
-        CheckResult, clocks::ClockReadings, gc::GcFences, quorums::Coordinator, timestamps::WriteArrivals,
+        CheckResult, clocks::ClockReadings, gc::GcFences, quorums::Coordinator,
+        timestamps::WriteArrivals,
     },
     process::Input,
     world::World,

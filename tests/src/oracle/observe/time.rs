@@ -28,7 +28,9 @@ impl World {
             timestamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
-        let result = self.timestamps.check_timestamp(&self.history, &write, self.now);
+        let result = self
+            .timestamps
+            .check_timestamp(&self.history, &write, self.now);
         self.record_check(result);
         self.history.ops[index.index()].timestamps.push(timestamp);
     }

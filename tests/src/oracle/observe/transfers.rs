@@ -49,8 +49,9 @@ impl World {
                     continue;
                 }
                 // All old owners are sources, so a damaged one matters only if it had the only copy.
-                let lost =
-                    |node: usize, since| self.exempts_copy(transfers::GUARANTEE, node, op.key, since);
+                let lost = |node: usize, since| {
+                    self.exempts_copy(transfers::GUARANTEE, node, op.key, since)
+                };
                 if let Some(other) = before.iter().find(|other| self.holds_write(**other, index))
                     && !lost(node, began)
                     && !before
@@ -60,7 +61,9 @@ impl World {
                 {
                     let name = &self.processes[node].name;
                     let other = &self.processes[*other].name;
-                    return Err(transfers::new_owner_lacks_write(name, op.key, index, other, self.now));
+                    return Err(transfers::new_owner_lacks_write(
+                        name, op.key, index, other, self.now,
+                    ));
                 }
             }
         }

@@ -72,7 +72,11 @@ impl NameChecker {
             .ok_or_else(|| UnknownName(format!("{type_name}::{variant}")))
     }
 
-    fn visit(self, field: &'static str, value: &(impl Serialize + ?Sized)) -> Result<(), UnknownName> {
+    fn visit(
+        self,
+        field: &'static str,
+        value: &(impl Serialize + ?Sized),
+    ) -> Result<(), UnknownName> {
         let word = self
             .variant
             .map_or_else(|| field.to_owned(), |variant| format!("{variant}.{field}"));
@@ -114,7 +118,10 @@ impl Serializer for NameChecker {
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<(), UnknownName> {
         if self.field.starts_with("record") && is_new_record(bytes) {
-            return Err(UnknownName(format!("a new record format in {}", self.type_name)));
+            return Err(UnknownName(format!(
+                "a new record format in {}",
+                self.type_name
+            )));
         }
         Ok(())
     }

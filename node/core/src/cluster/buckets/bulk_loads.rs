@@ -16,11 +16,11 @@ use quorate_ring::{NodeId, RingEpoch};
 use quorate_wire::{
     BucketInfo, Cause, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
-        BulkLoad, BulkLoads, KeptContents, BulkLoadChange, generation_name, split_generation_name,
+        BulkLoad, BulkLoadChange, BulkLoads, KeptContents, generation_name, split_generation_name,
     },
 };
 
-use super::{Bucket, Catalogue, CatalogueEntry, BulkLoadState, invalid, truncate_name};
+use super::{Bucket, BulkLoadState, Catalogue, CatalogueEntry, invalid, truncate_name};
 use crate::{message::BucketId, model::versions::mode};
 
 /// The most contents that a bucket keeps.
@@ -76,7 +76,11 @@ impl CatalogueEntry {
         self.bulk_state.generations.insert(old, ids.collect());
         set_index_ids(
             info,
-            &self.bulk_state.generations.remove(&self.id).unwrap_or_default(),
+            &self
+                .bulk_state
+                .generations
+                .remove(&self.id)
+                .unwrap_or_default(),
         );
         // After a rollback, the id is again that of old cursors, but the log has a hole.
         info.feed_starts = info.feed_starts.saturating_add(1);
@@ -84,7 +88,9 @@ impl CatalogueEntry {
     }
 
     fn swap(&mut self, bulk_loads: &mut BulkLoads, bulk_load: &BulkLoad) {
-        bulk_loads.kept.retain(|retained| retained.may_have_late_writes);
+        bulk_loads
+            .kept
+            .retain(|retained| retained.may_have_late_writes);
         let retained = KeptContents {
             contents: self.serve_generation(&bulk_load.contents),
             previous: true,
@@ -134,21 +140,28 @@ fn take_retained(
     name: &str,
     requested: Option<&str>,
 ) -> Result<KeptContents, ErrorBody> {
-    let is_requested = |retained: &KeptContents| requested.map_or(retained.previous, |it| it == retained.contents);
-    let position = bulk_loads.kept.iter().position(is_requested).ok_or_else(|| {
-        let which = requested.map_or(
-            "from before a swap, or was already rolled back",
-            |_| "with that name",
-        );
-        conflict(&format!(
-            "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
-        ))
-    })?;
+    let is_requested =
+        |retained: &KeptContents| requested.map_or(retained.previous, |it| it == retained.contents);
+    let position = bulk_loads
+        .kept
+        .iter()
+        .position(is_requested)
+        .ok_or_else(|| {
+            let which = requested.map_or(
+                "from before a swap, or was already rolled back",
+                |_| "with that name",
+            );
+            conflict(&format!(
+                "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
+            ))
+        })?;
     Ok(bulk_loads.kept.remove(position))
 }
 
 fn take_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
-    let own = bulk_loads.open.take_if(|bulk_load| bulk_load.ticket == ticket);
+    let own = bulk_loads
+        .open
+        .take_if(|bulk_load| bulk_load.ticket == ticket);
     own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another load"))
 }
 
@@ -254,7 +267,10 @@ impl Catalogue {
     /// After a load was taken over, lets its first owner still record that all nodes have stopped writes.
     pub(crate) fn inherit_write_stop(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
-            entry.bulk_state.writes_stopped_in = entry.bulk_state.writes_stopped_in.or(old.bulk_state.writes_stopped_in);
+            entry.bulk_state.writes_stopped_in = entry
+                .bulk_state
+                .writes_stopped_in
+                .or(old.bulk_state.writes_stopped_in);
         }
     }
 
@@ -288,7 +304,9 @@ impl Catalogue {
                 entry.roll_back(&mut bulk_loads, to.as_deref())?;
                 entry.bulk_state.writes_stopped_in = Some(epoch);
             }
-            BulkLoadChange::Free(generation) => drop(take_retained(&mut bulk_loads, name, Some(generation))?),
+            BulkLoadChange::Free(generation) => {
+                drop(take_retained(&mut bulk_loads, name, Some(generation))?)
+            }
         }
         let mut info = BucketInfo::clone(&entry.info);
         info.loads = (*bulk_loads != BulkLoads::default()).then_some(bulk_loads);
@@ -357,12 +375,17 @@ impl Catalogue {
         let mut before = std::mem::take(&mut entry.bulk_state.generations);
         let retained = info.kept().iter().map(|retained| &retained.contents);
         for generation in retained.chain(info.open_load().map(|bulk_load| &bulk_load.contents)) {
-            let mut ids = before.remove(&generation_id(generation)).unwrap_or_default();
+            let mut ids = before
+                .remove(&generation_id(generation))
+                .unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
                     .or_insert_with(|| self.new_id(author));
             }
-            entry.bulk_state.generations.insert(generation_id(generation), ids);
+            entry
+                .bulk_state
+                .generations
+                .insert(generation_id(generation), ids);
         }
         self.entries.insert(info.name.clone(), entry);
     }

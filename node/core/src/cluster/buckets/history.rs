@@ -3,7 +3,7 @@
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
 
-use super::{ID_COUNTER_BITS, CREATORS_MAX, Catalogue};
+use super::{CREATORS_MAX, Catalogue, ID_COUNTER_BITS};
 use crate::model::versions::mode;
 
 /// A forced change skips this many ids of each node, because the lost majority may have used them.

@@ -274,7 +274,11 @@ fn generations_have_own_index_ids_and_belong_to_one_bucket() {
     catalogue
         .create(A, "mine", &BucketOptions::default(), &ring_for(5))
         .unwrap();
-    assert!(catalogue.find(&generation_name("mine", DEFAULT_ID)).is_err());
+    assert!(
+        catalogue
+            .find(&generation_name("mine", DEFAULT_ID))
+            .is_err()
+    );
 
     change(&mut catalogue, BulkLoadChange::Swap(bulk_load.ticket));
     assert!(!catalogue.is_dropped(BucketId(DEFAULT_ID)));

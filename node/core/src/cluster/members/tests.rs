@@ -5,11 +5,11 @@
     reason = "a test looks for one kind of output"
 )]
 
-use quorate_gossip::{MessageKind, MemberUpdate};
+use quorate_gossip::{MemberUpdate, MessageKind};
 
 use super::*;
 use crate::{
-    node::fixture::{member, moving_config, node, stable_config, shared},
+    node::fixture::{member, moving_config, node, shared, stable_config},
     runtime::context::SharedState,
 };
 
@@ -69,7 +69,10 @@ fn member_is_dialled_at_newest_address() {
     assert_eq!(take_outputs(out).0, [moved_member(2)]);
     cluster.merge_members(out, &record(&member(2), 1));
     assert_eq!(take_outputs(out).0, [], "that is where it was before");
-    assert_eq!(cluster.routing_ring().member(node(2)), Some(&moved_member(2)));
+    assert_eq!(
+        cluster.routing_ring().member(node(2)),
+        Some(&moved_member(2))
+    );
 }
 
 #[test]
@@ -94,7 +97,11 @@ fn join_with_name_of_live_member_is_rejected() {
     cluster.on_join_request(out, &moved_member(3)).unwrap();
     let known = cluster.routing_ring();
     assert_eq!(known.member(node(2)), Some(&member(2)));
-    assert_eq!(known.member(node(3)), Some(&moved_member(3)), "nobody hears n3");
+    assert_eq!(
+        known.member(node(3)),
+        Some(&moved_member(3)),
+        "nobody hears n3"
+    );
 }
 
 #[test]

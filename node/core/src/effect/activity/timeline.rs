@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorCode, QueryRequest, Request, Response, QuerySource, UpdateKind, WatchedRead, WriteRequest,
+    ErrorCode, QueryRequest, QuerySource, Request, Response, UpdateKind, WatchedRead, WriteRequest,
     activity::REPORT_FIELD_BYTES_MAX,
 };
 use smallvec::SmallVec;
@@ -32,9 +32,12 @@ pub(super) fn label(bytes: &[u8]) -> Label {
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
     let end = (REPORT_FIELD_BYTES_MAX - 3..=REPORT_FIELD_BYTES_MAX).rfind(is_boundary);
     let rest = format!("…{:08x}", xxh3_64(bytes) >> 32);
-    [&bytes[..end.unwrap_or(REPORT_FIELD_BYTES_MAX)], rest.as_bytes()]
-        .concat()
-        .into()
+    [
+        &bytes[..end.unwrap_or(REPORT_FIELD_BYTES_MAX)],
+        rest.as_bytes(),
+    ]
+    .concat()
+    .into()
 }
 
 pub(super) fn label_text(label: &[u8]) -> String {
@@ -241,8 +244,10 @@ impl Timeline {
             sent_at: now,
             responded_at: None,
         };
-        let wait =
-            |call: &&mut TimedCall| call.responded_at.map_or(Duration::MAX, |at| at - call.sent_at);
+        let wait = |call: &&mut TimedCall| {
+            call.responded_at
+                .map_or(Duration::MAX, |at| at - call.sent_at)
+        };
         if self.calls.len() < CALLS_MAX {
             self.calls.push(call);
         } else if let Some(quickest) = self.calls.iter_mut().min_by_key(wait) {

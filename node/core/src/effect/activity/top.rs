@@ -152,8 +152,12 @@ impl TopTracker {
         let distance = (1 + counts.requests / SAMPLING_STEP_REQUESTS).min(SAMPLE_INTERVAL_MAX);
         counts.last_sample = counts.requests;
         counts.next_sample = counts.requests + self.rng.random_range(1..2 * distance);
-        *counts.buckets.score_mut(request.bucket.clone(), RATE_ENTRIES_MAX) += weight;
-        *counts.users.score_mut(request.user.clone(), RATE_ENTRIES_MAX) += weight;
+        *counts
+            .buckets
+            .score_mut(request.bucket.clone(), RATE_ENTRIES_MAX) += weight;
+        *counts
+            .users
+            .score_mut(request.user.clone(), RATE_ENTRIES_MAX) += weight;
         if !request.key.is_empty() {
             let name = (request.bucket.clone(), request.key.clone());
             *counts.keys.score_mut(name, RATE_ENTRIES_MAX) += weight;
@@ -174,7 +178,10 @@ impl TopTracker {
         self.sizes.advance(timeline.ended, SIZE_PERIOD);
         let sizes = &mut self.sizes.current;
         if bytes > sizes.score_min && (timeline.is_sampled || bytes >= ALWAYS_MEASURED_BYTES) {
-            let stored = sizes.score_mut((request.bucket.clone(), request.key.clone()), SIZE_ENTRIES_MAX);
+            let stored = sizes.score_mut(
+                (request.bucket.clone(), request.key.clone()),
+                SIZE_ENTRIES_MAX,
+            );
             *stored = bytes.max(*stored);
         }
     }
@@ -239,11 +246,14 @@ pub(crate) fn merge(reports: &[&TopReport], unresponsive: Vec<String>) -> TopRep
     });
     let largest = reports.iter().flat_map(|report| &report.largest);
     let largest = largest.map(|entry| ((&entry.bucket, &entry.key), entry.bytes));
-    let largest = merged_top_entries(largest, u64::max, CLUSTER_REPORT_ROWS).map(|((bucket, key), bytes)| LargeKey {
-        bucket: bucket.clone(),
-        key: key.clone(),
-        bytes,
-    });
+    let largest =
+        merged_top_entries(largest, u64::max, CLUSTER_REPORT_ROWS).map(|((bucket, key), bytes)| {
+            LargeKey {
+                bucket: bucket.clone(),
+                key: key.clone(),
+                bytes,
+            }
+        });
     TopReport {
         keys: keys.collect(),
         buckets: names(|report| &report.buckets),

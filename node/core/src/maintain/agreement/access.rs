@@ -12,8 +12,8 @@ use crate::{
     message::{Principal, call::ListCredentials},
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         poll_nodes::poll_nodes,
+        scatter_gather::Gather,
     },
 };
 

@@ -16,7 +16,7 @@ use quorate_wire::{
 
 use super::{
     Agreement,
-    config_change::{ConfigChangeOp, ConfigChange, ChangeResult, catalogue_to_change, next_epoch},
+    config_change::{ChangeResult, ConfigChange, ConfigChangeOp, catalogue_to_change, next_epoch},
     finalize_upgrade,
     version_floors::catalogue_for_epoch,
 };
@@ -67,7 +67,8 @@ pub(crate) fn propose_waiting_change(
     while !agreement.is_proposing() {
         let waiting = operations.handles_of_type::<ConfigChangeOp>().into_iter();
         let waiting = waiting.filter_map(|key| {
-            let (config_change, deadline) = operations.get::<ConfigChangeOp>(key)?.unproposed_change()?;
+            let (config_change, deadline) =
+                operations.get::<ConfigChangeOp>(key)?.unproposed_change()?;
             let is_due = is_stable || !config_change.needs_stable_ring(cx);
             is_due.then(|| (key, config_change.clone(), deadline))
         });
@@ -78,7 +79,9 @@ pub(crate) fn propose_waiting_change(
             ConfigChange::Bucket { name, change } => {
                 plan_bucket_change(cx, voters(cx), key, name, change)
             }
-            ConfigChange::WritesStopped { bucket, epoch } => plan_confirmed_stop(cx, bucket, *epoch),
+            ConfigChange::WritesStopped { bucket, epoch } => {
+                plan_confirmed_stop(cx, bucket, *epoch)
+            }
             ConfigChange::Access(change) => plan_access_change(cx, voters(cx), change),
             ConfigChange::Version { raised } => finalize_upgrade::plan(cx, raised),
         };
@@ -142,7 +145,9 @@ fn plan_bucket_change(
         BucketChange::Drop => next.drop_bucket(name)?,
         BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
         BucketChange::DropIndex(index) => next.drop_index(name, index)?,
-        BucketChange::BulkLoad(change) => next.change_bulk_loads(me, name, change, next_epoch(cx))?,
+        BucketChange::BulkLoad(change) => {
+            next.change_bulk_loads(me, name, change, next_epoch(cx))?
+        }
     };
     if matches!(change, BucketChange::BulkLoad(BulkLoadChange::Begin { .. })) {
         next.inherit_write_stop(name, &cx.cluster.catalogue);
@@ -150,7 +155,11 @@ fn plan_bucket_change(
     majority?;
     // Another node may propose the same change. Put the request's id into the configuration's
     // note, to tell afterwards whose proposal was chosen.
-    let note = format!("bucket {name}: {} (request {:x})", change.cli_command(), handle.0);
+    let note = format!(
+        "bucket {name}: {} (request {:x})",
+        change.cli_command(),
+        handle.0
+    );
     let config = config_with_catalogue(cx, &next, note);
     Ok((config, ChangeResult::Bucket(Box::new(info))))
 }
@@ -189,7 +198,11 @@ fn plan_confirmed_stop(
 }
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.
-pub(super) fn config_with_catalogue(cx: &Cx<'_>, catalogue: &Catalogue, mut note: String) -> ClusterConfig {
+pub(super) fn config_with_catalogue(
+    cx: &Cx<'_>,
+    catalogue: &Catalogue,
+    mut note: String,
+) -> ClusterConfig {
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable {
         note.clone_from(&config.note);

@@ -28,9 +28,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
 };
 
@@ -220,7 +220,8 @@ impl ConfigChangeOp {
             let outcome = outcome.clone();
             self.state = ChangeState::Propagating { outcome, epoch };
             let nodes = self.unconfirmed_nodes(cx);
-            self.confirmations.call_all(cx, nodes, &ConfirmEpoch { epoch });
+            self.confirmations
+                .call_all(cx, nodes, &ConfirmEpoch { epoch });
             self.confirmations
                 .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
             return true;
@@ -280,7 +281,9 @@ impl ConfigChangeOp {
             ChangeResult::Version if is_confirmed => {
                 Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
             }
-            ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => return self.wait(),
+            ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => {
+                return self.wait();
+            }
         };
         cx.finish(self.origin, response)
     }
@@ -389,7 +392,9 @@ impl Operation for ConfigChangeOp {
                 self.reply_if_confirmed(cx)
             }
             Input::Timeout => self.on_timeout(cx),
-            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => self.wait(),
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
+                self.wait()
+            }
         }
     }
 

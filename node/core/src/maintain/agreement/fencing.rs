@@ -12,7 +12,7 @@ use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Token};
 use super::decode_chosen;
 use crate::{
     cluster::is_ring_member,
-    effect::event::{Event, CoveragePoint},
+    effect::event::{CoveragePoint, Event},
     message::{
         Message, RpcId,
         fetch::Fetch,
@@ -128,7 +128,8 @@ impl Fencing {
         };
         let config = &cx.cluster.config;
         if config.epoch < epoch {
-            cx.out.event(Event::Covered(CoveragePoint::RequestPostponed));
+            cx.out
+                .event(Event::Covered(CoveragePoint::RequestPostponed));
             self.postpone_message(cx, from, message);
             return false;
         }
@@ -214,7 +215,10 @@ impl Fencing {
     ) -> bool {
         !self.fenced_writes.is_empty()
             && self.take_fenced_write(node, id)
-            && cx.cluster.config.fences_older_epochs(Token::new(record_key.token))
+            && cx
+                .cluster
+                .config
+                .fences_older_epochs(Token::new(record_key.token))
     }
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call

@@ -13,14 +13,14 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
 
-use super::config_change::{ConfigChangeOp, ConfigChange, ChangeResult, serving_nodes};
+use super::config_change::{ChangeResult, ConfigChange, ConfigChangeOp, serving_nodes};
 use crate::{
     message::call::{AskStatus, RaiseDirectoryVersion},
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::admin::status::{has_left, recently_departed},
 };
@@ -126,7 +126,8 @@ impl FinalizeOp {
             return self.wait();
         }
         let unconfirmed = cx.cluster.names(self.raise_calls.pending()).join(", ");
-        let message = format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
+        let message =
+            format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
         cx.fail(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),

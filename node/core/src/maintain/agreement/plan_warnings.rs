@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use litemap::LiteMap;
-use quorate_ring::{NodeId, Partition, Placement, ChangePlan, Ring, Token};
+use quorate_ring::{ChangePlan, NodeId, Partition, Placement, Ring, Token};
 use quorate_wire::{BucketInfo, ConditionKind};
 
 use crate::{
@@ -36,7 +36,10 @@ pub(super) fn replica_bytes(
     holder: NodeId,
 ) -> u64 {
     let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
-    let partitions = plan.replicas_per_node.get(&holder).map_or(0, |partitions| partitions.0);
+    let partitions = plan
+        .replicas_per_node
+        .get(&holder)
+        .map_or(0, |partitions| partitions.0);
     disk / partitions.max(1)
 }
 
@@ -180,7 +183,8 @@ impl PlanWarnings<'_> {
     fn disk_space_warnings(&self) -> Vec<String> {
         let mut incoming: LiteMap<NodeId, u64> = LiteMap::new();
         for step in &self.plan.moves {
-            *incoming.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
+            *incoming.entry(step.to).or_default() +=
+                replica_bytes(self.plan, self.reports, step.from);
         }
         let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
         // Old copies are deleted only after the ring change, and the storage engine needs spare space.
@@ -232,7 +236,8 @@ impl PlanWarnings<'_> {
         let count = |ring: &Ring| ring.members().len();
         let old = count(self.old);
         let new = count(&self.plan.ring);
-        let is_small = |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(DEFAULT_REPLICAS.into());
+        let is_small =
+            |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(DEFAULT_REPLICAS.into());
         let small = self.buckets.iter().filter(is_small);
         let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
         let named: Vec<String> = named.collect();

@@ -8,15 +8,15 @@
 //! completes it otherwise.
 
 use quorate_gossip::Instant;
-use quorate_ring::{Change, ClusterConfig, Phase, ChangePlan, RingEpoch};
+use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
 use super::{
     Agreement, OperatorRequest,
-    version_floors::catalogue_for_epoch,
+    ring_status::{plan_reply, ring_status},
     stage_broadcast::StageBroadcastOp,
     staging::{Staging, conflict, invalid},
-    ring_status::{plan_reply, ring_status},
+    version_floors::catalogue_for_epoch,
 };
 use crate::{
     effect::outbox::StagedChangesWaiter,
@@ -172,10 +172,19 @@ impl RingCommand<'_> {
         Ok(())
     }
 
-    fn propose(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig, follow_up: Option<ClusterConfig>) {
+    fn propose(
+        &mut self,
+        cx: &mut Cx<'_>,
+        config: &ClusterConfig,
+        follow_up: Option<ClusterConfig>,
+    ) {
         let origin = self.origin;
-        self.agreement
-            .propose_for(cx, OperatorRequest { origin, follow_up }, config, self.deadline);
+        self.agreement.propose_for(
+            cx,
+            OperatorRequest { origin, follow_up },
+            config,
+            self.deadline,
+        );
     }
 
     /// Refuses to complete the running ring change while a node may still read from the old owners:

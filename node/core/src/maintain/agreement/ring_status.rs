@@ -1,7 +1,7 @@
 //! Describes a plan, and the progress of a ring change, to an operator.
 
 use litemap::LiteMap;
-use quorate_ring::{Change, ReplicaMove, NodeId, Phase, ChangePlan, StagedChanges};
+use quorate_ring::{Change, ChangePlan, NodeId, Phase, ReplicaMove, StagedChanges};
 use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
 
 use super::plan_warnings::{PlanWarnings, quorum_changes, replica_bytes, site_losses};
@@ -86,21 +86,24 @@ pub(super) fn plan_reply(
         .sites()
         .chain(plan.ring.sites())
         .any(|site| site != plan.old.home_site());
-    let nodes = plan.replicas_per_node.iter().map(|(node, (before, after))| PlanNode {
-        name: name(*node),
-        site: Some(cx.cluster.site_of(*node).to_owned())
-            .filter(|_| has_sites)
-            .unwrap_or_default(),
-        zone: plan
-            .ring
-            .member(*node)
-            .or_else(|| config.member(*node))
-            .map_or_else(String::new, |member| member.zone.clone()),
-        before: *before,
-        after: *after,
-        moves_in: count(&|step| step.to == *node),
-        moves_out: count(&|step| step.from == *node),
-    });
+    let nodes = plan
+        .replicas_per_node
+        .iter()
+        .map(|(node, (before, after))| PlanNode {
+            name: name(*node),
+            site: Some(cx.cluster.site_of(*node).to_owned())
+                .filter(|_| has_sites)
+                .unwrap_or_default(),
+            zone: plan
+                .ring
+                .member(*node)
+                .or_else(|| config.member(*node))
+                .map_or_else(String::new, |member| member.zone.clone()),
+            before: *before,
+            after: *after,
+            moves_in: count(&|step| step.to == *node),
+            moves_out: count(&|step| step.from == *node),
+        });
     let digest = &plan.digest;
     let commit = if plan.needs_force(&cx.cluster.ring) {
         format!("quorate ring commit --force {} {digest}", cx.cluster.name)
@@ -128,7 +131,11 @@ pub(super) fn plan_reply(
 }
 
 /// The warnings of the plan, and those about nodes that are down, unhealthy or short of space.
-fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, RingChangeProgress>, plan: &ChangePlan) -> Vec<String> {
+fn plan_warnings(
+    cx: &Cx<'_>,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
+    plan: &ChangePlan,
+) -> Vec<String> {
     let placements = cx.cluster.catalogue.placements();
     let mut members = participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
@@ -158,11 +165,9 @@ fn plan_warnings(cx: &Cx<'_>, reports: &LiteMap<NodeId, RingChangeProgress>, pla
              waiting for the rebuild to finish"
         )
     }));
-    warnings.extend(
-        members
-            .iter()
-            .filter_map(|&node| plan_warnings.health_warning(node, cx.cluster.blocking_condition(node)?)),
-    );
+    warnings.extend(members.iter().filter_map(|&node| {
+        plan_warnings.health_warning(node, cx.cluster.blocking_condition(node)?)
+    }));
     warnings.extend(plan_warnings.warnings());
     warnings
 }

@@ -13,9 +13,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
 };
 
@@ -51,9 +51,17 @@ impl StageBroadcastOp {
 
     fn is_complete(&self, cx: &Cx<'_>) -> bool {
         let is_majority = |count| 2 * count > self.store_calls.called_nodes().count();
-        let up = self.store_calls.called_nodes().filter(|node| cx.cluster.is_up(*node));
-        let is_enough = is_majority(self.store_calls.responses().count()) || !is_majority(up.count());
-        is_enough && !self.store_calls.pending().any(|node| cx.cluster.is_up(node))
+        let up = self
+            .store_calls
+            .called_nodes()
+            .filter(|node| cx.cluster.is_up(*node));
+        let is_enough =
+            is_majority(self.store_calls.responses().count()) || !is_majority(up.count());
+        is_enough
+            && !self
+                .store_calls
+                .pending()
+                .any(|node| cx.cluster.is_up(node))
     }
 
     fn timed_out(&self, cx: &mut Cx<'_>) -> Flow {

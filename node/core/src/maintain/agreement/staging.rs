@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, NodeUuid, Phase, ChangePlan, PlanError, RingEpoch, StagedChanges,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Phase, PlanError, RingEpoch,
+    StagedChanges,
 };
 use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
 use xxhash_rust::xxh3::xxh3_64;
@@ -108,7 +109,8 @@ impl Staging {
 
     pub(super) fn store(&self, cx: &mut Cx<'_>, waiter: StagedChangesWaiter) {
         let write = Write::meta(META_STAGED_KEY, self.staged.to_bytes().into());
-        cx.out.persist(vec![write], Continuation::ChangesStaged(waiter));
+        cx.out
+            .persist(vec![write], Continuation::ChangesStaged(waiter));
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.

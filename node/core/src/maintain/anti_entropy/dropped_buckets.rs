@@ -12,9 +12,9 @@ use super::merkle::forest::MerkleForest;
 use crate::{
     effect::{event::Event, outbox::ScanPurpose},
     model::key::successor,
-    replica::{Caller, JobResult, Job},
+    replica::{Caller, Job, JobResult},
     runtime::{context::Cx, derived_tables::BACKOFF, governor::BackgroundJob},
-    storage::{ScanBounds, BucketId, Command, RecordKey, ScanResult, Table, IoId},
+    storage::{BucketId, Command, IoId, RecordKey, ScanBounds, ScanResult, Table},
 };
 
 /// The task id of the replica jobs that delete records. Merkle tree comparisons use other ids.
@@ -115,7 +115,10 @@ impl BucketDeleter {
         more: bool,
     ) {
         let Some(deletion) = &mut self.0 else { return };
-        let phase = std::mem::replace(&mut deletion.phase, DeletionPhase::Paused(cx.now.mono + BACKOFF));
+        let phase = std::mem::replace(
+            &mut deletion.phase,
+            DeletionPhase::Paused(cx.now.mono + BACKOFF),
+        );
         // The store replaces a damaged file by itself.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
@@ -155,7 +158,11 @@ impl BucketDeleter {
     /// Handles the end of one delete. The next pass finds a record whose delete was refused.
     pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
-        let DeletionPhase::Deleting { pending, is_rejected } = &mut deletion.phase else {
+        let DeletionPhase::Deleting {
+            pending,
+            is_rejected,
+        } = &mut deletion.phase
+        else {
             return;
         };
         if matches!(done, JobResult::Stored { .. }) {

@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, Job, Merge},
+    replica::{Caller, Job, JobResult, Merge},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };

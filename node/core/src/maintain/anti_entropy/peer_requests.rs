@@ -5,7 +5,7 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    PENDING_RESPONSES_MAX, AntiEntropy,
+    AntiEntropy, PENDING_RESPONSES_MAX,
     responses::{self, PendingResponse},
     shared_ranges,
     tree_context::TreeContext,
@@ -57,7 +57,8 @@ impl AntiEntropy {
                 ..
             } => {
                 let mode = LeafScanMode::Keys(
-                    cx.limits.chunk_records * shared_ranges::batch_limits(cx.cluster, from).subranges_listed,
+                    cx.limits.chunk_records
+                        * shared_ranges::batch_limits(cx.cluster, from).subranges_listed,
                 );
                 PendingResponse::start_leaf_scan(
                     cx,

@@ -20,7 +20,7 @@ use crate::{
         anti_entropy::{BatchLimits, TreeMessage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, LocalRecord, Job},
+    replica::{Caller, Job, JobResult, LocalRecord},
     runtime::context::Cx,
     storage::RecordKey,
 };
@@ -135,7 +135,10 @@ impl RecordExchange {
 
     /// Returns the request that has this id, which is answered now.
     pub(super) fn take_request(&mut self, id: RpcId) -> Option<PendingRequest> {
-        let at = self.in_flight.iter().position(|request| request.rpc == id)?;
+        let at = self
+            .in_flight
+            .iter()
+            .position(|request| request.rpc == id)?;
         Some(self.in_flight.remove(at))
     }
 
@@ -148,7 +151,8 @@ impl RecordExchange {
         self.merger.advance(cx, self.peer, self.task);
         if self.pulls.is_empty() && self.in_flight.is_empty() && self.merger.is_idle() {
             // The records of these keys were refused before they reached the replica.
-            self.pushes.extend(std::mem::take(&mut self.push_after_pull));
+            self.pushes
+                .extend(std::mem::take(&mut self.push_after_pull));
         }
         self.in_flight
             .iter_mut()
@@ -200,7 +204,8 @@ impl RecordExchange {
     }
 
     const fn is_batch_full(&self) -> bool {
-        self.push_bytes >= self.limits.batch_bytes || self.push_batch.len() >= self.limits.batch_keys
+        self.push_bytes >= self.limits.batch_bytes
+            || self.push_batch.len() >= self.limits.batch_keys
     }
 
     /// Handles the answer to a page's request.

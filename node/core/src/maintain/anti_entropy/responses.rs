@@ -6,20 +6,22 @@
 
 use quorate_ring::{NodeId, Placement};
 
-use super::shared_ranges::batch_limits;
 use super::merger::{RecordMerger, SentRecord};
+use super::shared_ranges::batch_limits;
 use super::tree_context::TreeContext;
 use crate::{
     effect::outbox::ScanPurpose,
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode},
     message::{
-        TrafficClass, Message, ReplicaState, RpcId,
-        anti_entropy::{BatchLimits, SubtreeHash, DifferingSubtree, KeyRange, TreeMessage, TreeReadiness},
+        Message, ReplicaState, RpcId, TrafficClass,
+        anti_entropy::{
+            BatchLimits, DifferingSubtree, KeyRange, SubtreeHash, TreeMessage, TreeReadiness,
+        },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, LocalRecord, Job},
+    replica::{Caller, Job, JobResult, LocalRecord},
     runtime::context::Cx,
-    storage::{RecordKey, ScanResult, IoId},
+    storage::{IoId, RecordKey, ScanResult},
 };
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
@@ -72,7 +74,8 @@ pub(super) fn differing_subtrees(
 }
 
 pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
-    cx.out.send(to, TrafficClass::Bulk, Message::Tree { id, body });
+    cx.out
+        .send(to, TrafficClass::Bulk, Message::Tree { id, body });
 }
 
 impl PendingResponse {
@@ -144,7 +147,12 @@ impl PendingResponse {
     }
 
     /// Records the result of reading or merging one record for this answer.
-    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: JobResult, gc_epoch: GcEpoch) {
+    pub(super) fn on_job_done(
+        &mut self,
+        record_key: &RecordKey,
+        done: JobResult,
+        gc_epoch: GcEpoch,
+    ) {
         match &mut self.work {
             PendingWork::Pull {
                 pending_reads,
@@ -167,7 +175,9 @@ impl PendingResponse {
                 };
                 let size = match &state {
                     ReplicaState::Present(bytes) => bytes.len(),
-                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => 0,
+                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => {
+                        0
+                    }
                 };
                 // Leave out records that exceed the answer's size limit; the peer asks for them again.
                 // The first record is always included.
@@ -224,7 +234,10 @@ impl PendingResponse {
         match &mut self.work {
             PendingWork::Leaves { .. } => false,
             PendingWork::Pull {
-                unread, pending_reads, bytes_left, ..
+                unread,
+                pending_reads,
+                bytes_left,
+                ..
             } => {
                 if *pending_reads == 0 && *bytes_left > 0 {
                     cx.batch_jobs(|cx| {

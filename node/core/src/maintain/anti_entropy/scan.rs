@@ -12,7 +12,7 @@ use crate::{
     maintain::expiry::Expiry,
     message::maintenance::ScrubProgress,
     runtime::{context::Cx, governor::BackgroundJob},
-    storage::{RecordKey, ScanResult, IoId},
+    storage::{IoId, RecordKey, ScanResult},
 };
 
 impl AntiEntropy {
@@ -62,13 +62,15 @@ impl AntiEntropy {
             .map(|(key, value)| key.len() + value.len());
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
-        self.scrub.record_page(records, bytes, progress.corrupt_keys);
+        self.scrub
+            .record_page(records, bytes, progress.corrupt_keys);
         self.scrub.reread_corrupt(cx, recovering);
         for (key, local_state) in &progress.records {
             expiry.audit_record(cx, key, local_state);
         }
         if let Some(span) = progress.suspect_span {
-            self.sections.invalidate_range(self.forest.depth().tokens(span));
+            self.sections
+                .invalidate_range(self.forest.depth().tokens(span));
         }
         if progress.corrected_leaves > 0 {
             let leaves = progress.corrected_leaves;
@@ -79,7 +81,9 @@ impl AntiEntropy {
             return;
         }
         let now = cx.now.mono;
-        let took = now.since(self.scan_started_at).max(Duration::from_millis(1));
+        let took = now
+            .since(self.scan_started_at)
+            .max(Duration::from_millis(1));
         let pause = cx.governor.pause_after_step(BackgroundJob::Scrub, took);
         self.scan_paused_until = now + pause;
         self.scrub.advance(cx, self.forest.next_token(), bytes);

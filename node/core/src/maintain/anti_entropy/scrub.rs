@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     effect::{api::Moment, event::Event, outbox::Continuation},
     message::maintenance::ScrubProgress,
-    replica::{Caller, JobResult, Job, Rejection},
+    replica::{Caller, Job, JobResult, Rejection},
     runtime::{
         context::Cx,
         progress_meter::{ProgressMeter, millionths_below},
@@ -238,7 +238,9 @@ impl Scrub {
         self.meter
             .advance(now, bytes as u64, millionths_below(next_token));
         if !self.is_requested() {
-            self.next_page_at = self.next_page_at.max(now + pause_after_page(cx, tokens, bytes));
+            self.next_page_at = self
+                .next_page_at
+                .max(now + pause_after_page(cx, tokens, bytes));
         }
     }
 
@@ -268,12 +270,21 @@ impl Scrub {
             && let Some(record_key) = self.reread_queue.pop_front()
         {
             self.rereads_in_flight += 1;
-            cx.submit_for(Caller::AntiEntropy(REREAD_TASK_ID), &record_key, Job::ReadDurable);
+            cx.submit_for(
+                Caller::AntiEntropy(REREAD_TASK_ID),
+                &record_key,
+                Job::ReadDurable,
+            );
         }
     }
 
     /// Handles the result of rereading a damaged record.
-    pub(crate) fn handle_reread(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &JobResult) {
+    pub(crate) fn handle_reread(
+        &mut self,
+        cx: &mut Cx<'_>,
+        record_key: &RecordKey,
+        done: &JobResult,
+    ) {
         self.rereads_in_flight = self.rereads_in_flight.saturating_sub(1);
         if matches!(done, JobResult::Rejected(Rejection::Limit(_))) {
             self.reread_queue.push_back(record_key.clone());
@@ -349,7 +360,9 @@ fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
     let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.scrub_pause);
     let micros = (bytes as u64).saturating_mul(1_000_000) / limits.scrub_bytes_per_second.max(1);
-    spread.max(Duration::from_micros(micros)).max(PAGE_PAUSE_MIN)
+    spread
+        .max(Duration::from_micros(micros))
+        .max(PAGE_PAUSE_MIN)
 }
 
 #[cfg(test)]

@@ -27,31 +27,32 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::shared_ranges::batch_limits;
 use super::record_exchange::RecordExchange;
 use super::request::{PendingRequest, SessionStats, first_timeout};
+use super::shared_ranges::batch_limits;
 use super::tree_context::TreeContext;
 use crate::{
     effect::{
-        event::{Event, CoveragePoint},
+        event::{CoveragePoint, Event},
         outbox::ScanPurpose,
     },
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode, diff_key_lists},
     message::{
         RpcId,
         anti_entropy::{
-            BatchLimits, SubtreeHash, DifferingSubtree, KeyRange, LeafKey, TreeMessage, TreeReadiness,
+            BatchLimits, DifferingSubtree, KeyRange, LeafKey, SubtreeHash, TreeMessage,
+            TreeReadiness,
         },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, Job},
+    replica::{Caller, Job, JobResult},
     runtime::{
         context::Cx,
-        governor::{TransferStep, SHARE_ALL, BackgroundJob},
+        governor::{BackgroundJob, SHARE_ALL, TransferStep},
     },
     storage::{
-        RecordKey, ScanResult, IoId,
-        merkle_trie::{Depth, Prefix, MerkleTrie},
+        IoId, RecordKey, ScanResult,
+        merkle_trie::{Depth, MerkleTrie, Prefix},
     },
 };
 
@@ -118,7 +119,11 @@ pub(super) struct Session {
 
 impl Session {
     /// Continues the comparison, unless it is paused or waits for the peer or the store.
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trees: &mut TreeContext<'_>,
+    ) -> SessionStatus {
         let now = cx.now.mono;
         let repeated = self
             .request
@@ -169,13 +174,23 @@ impl Session {
             });
             return SessionStatus::InProgress;
         }
-        let from = self.pending_subtrees.len().saturating_sub(batch_limits.branches);
+        let from = self
+            .pending_subtrees
+            .len()
+            .saturating_sub(batch_limits.branches);
         let trie = trees.forest.trie(self.placement);
-        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
-        let branches = self.pending_subtrees.drain(from..).map(|prefix| SubtreeHash {
-            prefix,
-            hash: trie.map_or(0, |trie| trie.hash_within(self.depth.leaf_range(prefix), shared)),
-        });
+        let shared = trees
+            .shared_ranges
+            .shared_leaves((self.peer, self.placement));
+        let branches = self
+            .pending_subtrees
+            .drain(from..)
+            .map(|prefix| SubtreeHash {
+                prefix,
+                hash: trie.map_or(0, |trie| {
+                    trie.hash_within(self.depth.leaf_range(prefix), shared)
+                }),
+            });
         let message = TreeMessage::CompareHashes {
             epoch: cx.cluster.ring.epoch(),
             placement: self.placement,
@@ -194,7 +209,9 @@ impl Session {
     ) -> SessionStatus {
         let empty = MerkleTrie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
-        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
+        let shared = trees
+            .shared_ranges
+            .shared_leaves((self.peer, self.placement));
         let mut wrong = Vec::new();
         for part in differing {
             for (child, hash) in self.depth.children(part.prefix).zip(&part.hashes) {
@@ -210,7 +227,8 @@ impl Session {
                     wrong.push(child.bits);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
-                } else if self.backed_off.is_none() || !self.subrangeed_leaves.contains(&child.bits) {
+                } else if self.backed_off.is_none() || !self.subrangeed_leaves.contains(&child.bits)
+                {
                     self.pending_leaves.push(child.bits);
                     if trees
                         .sections
@@ -263,7 +281,9 @@ impl Session {
         }
         match stop {
             None => {}
-            after if batch.subrange_leaves.is_some() => batch.ranges.push_front(KeyRange { after, until }),
+            after if batch.subrange_leaves.is_some() => {
+                batch.ranges.push_front(KeyRange { after, until })
+            }
             after => batch.subrange_cursor = after,
         }
         self.stats.behind_keys += diff.keys;
@@ -327,7 +347,9 @@ impl Session {
 
     /// True while the search for differences waits for the peer, for the local store, or for records to move.
     fn is_waiting(&self) -> bool {
-        let has_found_all = self.pending_subtrees.is_empty() && self.pending_leaves.is_empty() && self.batch.is_none();
+        let has_found_all = self.pending_subtrees.is_empty()
+            && self.pending_leaves.is_empty()
+            && self.batch.is_none();
         self.request.is_some()
             || self.own_scan.is_some()
             || !self.exchange.has_capacity()
@@ -396,7 +418,10 @@ impl Session {
         }
         self.suspect_leaves.truncate(BatchLimits::SAME_SITE.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
-        let ends = batch.subrange_leaves.iter().flat_map(|subrange_leaves| subrange_leaves.chunk_by(u32::eq));
+        let ends = batch
+            .subrange_leaves
+            .iter()
+            .flat_map(|subrange_leaves| subrange_leaves.chunk_by(u32::eq));
         self.subrangeed_leaves.extend(
             ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan)
                 .map(|ends| ends[0]),
@@ -436,12 +461,16 @@ impl Session {
             SessionPhase::CompareSubranges { after, own } if own.is_empty() => {
                 let after = after.clone();
                 let until = None;
-                (KeyRange { after, until }, LeafScanMode::OwnSubranges(records))
+                (
+                    KeyRange { after, until },
+                    LeafScanMode::OwnSubranges(records),
+                )
             }
             SessionPhase::CompareSubranges { after, own } => {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
-                cx.out.event(Event::Covered(CoveragePoint::WideLeafCompared));
+                cx.out
+                    .event(Event::Covered(CoveragePoint::WideLeafCompared));
                 self.send_request(
                     cx,
                     TreeMessage::AskSubranges {
@@ -503,7 +532,8 @@ impl Session {
     /// Queues the chunks for listing whose sums differ from the peer's.
     fn compare_subranges(&mut self, theirs: &[u64]) -> SessionStatus {
         let phase = std::mem::replace(&mut self.phase, SessionPhase::CompareHashes);
-        let (SessionPhase::CompareSubranges { mut after, own }, Some(batch)) = (phase, &mut self.batch)
+        let (SessionPhase::CompareSubranges { mut after, own }, Some(batch)) =
+            (phase, &mut self.batch)
         else {
             return SessionStatus::Failed("unexpected response type");
         };
@@ -526,12 +556,20 @@ impl Session {
     }
 
     fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        self.request = Some(PendingRequest::start(cx, self.peer, message, &mut self.stats));
+        self.request = Some(PendingRequest::start(
+            cx,
+            self.peer,
+            message,
+            &mut self.stats,
+        ));
     }
 
     /// Returns true if the session waits for the answer with this sender and id.
     pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
-        let is_pending = self.request.as_ref().is_some_and(|request| request.rpc == id);
+        let is_pending = self
+            .request
+            .as_ref()
+            .is_some_and(|request| request.rpc == id);
         self.peer == from && (is_pending || self.exchange.expects_reply(id))
     }
 
@@ -549,19 +587,21 @@ impl Session {
         self.stats.moved_bytes += received as u64;
         // An answer with sums is small, however much was read for it.
         let is_subrangeed = matches!(response, TreeMessage::Subranges { .. });
-        let pause = if is_subrangeed || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
-            cx.governor.pause_after_step(BackgroundJob::AntiEntropy, took)
-        } else {
-            let bytes = request.message.estimated_size() + received;
-            let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
-            let page = TransferStep {
-                records,
-                bytes,
-                started_at: request.sent_at,
-                peer_share: SHARE_ALL,
+        let pause =
+            if is_subrangeed || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
+                cx.governor
+                    .pause_after_step(BackgroundJob::AntiEntropy, took)
+            } else {
+                let bytes = request.message.estimated_size() + received;
+                let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
+                let page = TransferStep {
+                    records,
+                    bytes,
+                    started_at: request.sent_at,
+                    peer_share: SHARE_ALL,
+                };
+                cx.governor.pause_after_transfer(now, page)
             };
-            cx.governor.pause_after_transfer(now, page)
-        };
         self.paused_until = self.paused_until.max(Some(now + pause));
         took
     }
@@ -575,7 +615,9 @@ impl Session {
     ) -> SessionStatus {
         if let Some(request) = self.exchange.take_request(id) {
             self.record_response(cx, &request, &response);
-            let handled = self.exchange.on_reply(cx, request, response, &mut self.stats);
+            let handled = self
+                .exchange
+                .on_reply(cx, request, response, &mut self.stats);
             return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::InProgress);
         }
         let Some(request) = self.request.take() else {
@@ -651,7 +693,12 @@ impl Session {
 
     /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
     /// to push.
-    pub(super) fn on_job_done(&mut self, record_key: &RecordKey, done: &JobResult, gc_epoch: GcEpoch) {
+    pub(super) fn on_job_done(
+        &mut self,
+        record_key: &RecordKey,
+        done: &JobResult,
+        gc_epoch: GcEpoch,
+    ) {
         self.exchange
             .on_job_done(record_key, done, gc_epoch, &mut self.stats);
     }

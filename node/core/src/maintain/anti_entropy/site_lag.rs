@@ -49,7 +49,8 @@ impl SiteLags {
         now_ms: Option<u64>,
     ) -> Vec<SiteLag> {
         for lag in &mut lags {
-            let stored = || Some(now_ms?.saturating_sub(*self.in_sync_at_ms.get(&lag.site)?) / 1_000);
+            let stored =
+                || Some(now_ms?.saturating_sub(*self.in_sync_at_ms.get(&lag.site)?) / 1_000);
             lag.agreed_seconds_ago = lag.agreed_seconds_ago.or_else(stored);
         }
         lags
@@ -76,7 +77,8 @@ impl SiteLags {
             return;
         }
         self.in_sync_at_ms = in_sync_at_ms;
-        let bytes = rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
+        let bytes =
+            rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
         let value = FORMAT.encode(|out| out.extend(bytes));
         cx.out.persist(
             vec![Write::meta(META_SITE_SYNC_KEY, value)],

@@ -11,7 +11,7 @@ use super::{AntiEntropy, PairState, shared_ranges::PairKey};
 use crate::{
     cluster::Cluster,
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         anti_entropy::{PeerSyncReport, Roots, TreeMessage},
     },
     runtime::context::Cx,
@@ -53,7 +53,9 @@ impl AntiEntropy {
             PeerSyncReport {
                 peer: *peer,
                 placement: *placement,
-                root: trie.map_or(0, |trie| trie.hash_within(self.forest.depth().all_leaves(), shared)),
+                root: trie.map_or(0, |trie| {
+                    trie.hash_within(self.forest.depth().all_leaves(), shared)
+                }),
                 is_initiator: me < *peer,
                 repair_seq: pair.repair_seq,
                 agreed_ms_ago: pair.in_sync_at.map(ago),
@@ -74,7 +76,9 @@ impl AntiEntropy {
         if let (Some(pair), Some(after_start)) =
             (self.pairs.get_mut(&pair), uptime.checked_sub(age))
         {
-            pair.in_sync_at = pair.in_sync_at.max(Some(cx.cluster.started_at + after_start));
+            pair.in_sync_at = pair
+                .in_sync_at
+                .max(Some(cx.cluster.started_at + after_start));
         }
     }
 

@@ -70,7 +70,11 @@ fn peer_response(
 }
 
 /// Plays such a peer as `n2` in a comparison. Returns the first `Pull` or `Push` that the node sends.
-fn run_until_transfer(fixture: &mut Fixture, peer_key: Option<&LeafKey>, is_incomplete: bool) -> (RpcId, TreeMessage) {
+fn run_until_transfer(
+    fixture: &mut Fixture,
+    peer_key: Option<&LeafKey>,
+    is_incomplete: bool,
+) -> (RpcId, TreeMessage) {
     for _ in 0..100 {
         fixture.advance_ms(50);
         let mut first_transfer = None;
@@ -185,7 +189,11 @@ fn scrub_detects_corruption_and_starts_recovery() {
     assert!(fixture.events.iter().any(is_reported));
     let recovery = fixture.take_sent(|message| match message {
         Message::Fetch {
-            request: Fetch { digest_threshold: None, .. },
+            request:
+                Fetch {
+                    digest_threshold: None,
+                    ..
+                },
             ..
         } => Some(()),
         _ => None,

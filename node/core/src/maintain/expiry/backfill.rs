@@ -17,7 +17,7 @@ use crate::{
     model::key::successor,
     replica::LocalRecord,
     runtime::{context::Cx, derived_tables::MaintenanceStep},
-    storage::{ScanBounds, BucketId, RecordKey, Table, Write, due_work, gap::RecordLoss},
+    storage::{BucketId, RecordKey, ScanBounds, Table, Write, due_work, gap::RecordLoss},
 };
 
 /// A step takes no more records once they have this many bytes.
@@ -102,7 +102,10 @@ impl Backfill {
                 cx.cluster.catalogue.counter_buckets().map(Some).collect()
             };
             let from = Bytes::new();
-            return Some(self.write(vec![state_write(self.current)], RemainingScan { buckets, from }));
+            return Some(self.write(
+                vec![state_write(self.current)],
+                RemainingScan { buckets, from },
+            ));
         };
         let page = ScanBounds::new(
             remaining.from.clone(),
@@ -111,7 +114,13 @@ impl Backfill {
             PAGE_BYTES,
         );
         let only = *remaining.buckets.last()?;
-        Some(MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..page }))
+        Some(MaintenanceStep::Scan(
+            Table::Objects,
+            ScanBounds {
+                only_bucket: only,
+                ..page
+            },
+        ))
     }
 
     /// Returns the batch with the rows of a page of records.
@@ -127,7 +136,8 @@ impl Backfill {
         };
         for (store_key, value) in page {
             if let Some(key) = RecordKey::parse(store_key) {
-                let pending = pending_maintenance(cx.cluster, &key, &LocalRecord::decode(&key, value));
+                let pending =
+                    pending_maintenance(cx.cluster, &key, &LocalRecord::decode(&key, value));
                 batch.extend(
                     pending
                         .iter()
@@ -155,7 +165,10 @@ impl Backfill {
     /// Handles a batch that the store has applied. Returns true if it has completed the build.
     pub(super) fn on_written(&mut self) -> bool {
         self.remaining = self.after_batch.take();
-        let is_complete = self.remaining.take_if(|remaining| remaining.buckets.is_empty()).is_some();
+        let is_complete = self
+            .remaining
+            .take_if(|remaining| remaining.buckets.is_empty())
+            .is_some();
         if is_complete {
             self.current = self.target;
         }

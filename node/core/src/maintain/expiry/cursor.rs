@@ -49,7 +49,13 @@ impl DueCursor {
             self.rewind_to(second);
         }
         if self.remaining.is_none() && self.start_second < horizon {
-            let key = |second| DueWork { kind, unix_second: second }.prefix();
+            let key = |second| {
+                DueWork {
+                    kind,
+                    unix_second: second,
+                }
+                .prefix()
+            };
             let start = key(self.start_second);
             self.start_second = horizon + LOOKAHEAD_SECONDS;
             self.remaining = Some(StoreRange {

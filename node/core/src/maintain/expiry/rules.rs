@@ -15,12 +15,21 @@ use crate::{
 };
 
 /// Returns the needs of a record. A plain value without a ttl has none.
-pub(super) fn pending_maintenance(cluster: &Cluster, key: &RecordKey, local_state: &LocalRecord) -> SmallVec<[DueWork; 3]> {
+pub(super) fn pending_maintenance(
+    cluster: &Cluster,
+    key: &RecordKey,
+    local_state: &LocalRecord,
+) -> SmallVec<[DueWork; 3]> {
     let mut pending = SmallVec::new();
     let Some(state) = local_state.version_set() else {
         return pending;
     };
-    let mut add = |kind, second| pending.push(DueWork { kind, unix_second: second });
+    let mut add = |kind, second| {
+        pending.push(DueWork {
+            kind,
+            unix_second: second,
+        })
+    };
     if let Some(at_ms) = state.expires_at_ms() {
         add(DueKind::Expiry, at_ms.div_ceil(1_000));
     }
@@ -30,7 +39,8 @@ pub(super) fn pending_maintenance(cluster: &Cluster, key: &RecordKey, local_stat
     let can_shrink = match state.rules().compaction() {
         RecordCompaction::PruneVector => gc::has_long_vector(&cluster.limits, state),
         RecordCompaction::CompactCounter(counter) => {
-            counter.may_compact() && counter.has_compactable_part(&gc::owner_directories(cluster, key))
+            counter.may_compact()
+                && counter.has_compactable_part(&gc::owner_directories(cluster, key))
         }
     };
     if can_shrink {
@@ -60,7 +70,9 @@ pub(super) fn is_responsible(cluster: &Cluster, kind: DueKind, key: &RecordKey) 
             cluster.owners(key).into_iter().find(is_up) == Some(cluster.me)
         }
         DueKind::Expiry => !cluster.catalogue.is_dropped(key.bucket),
-        DueKind::Compaction | DueKind::Tombstone => cluster.owners(key).first() == Some(&cluster.me),
+        DueKind::Compaction | DueKind::Tombstone => {
+            cluster.owners(key).first() == Some(&cluster.me)
+        }
     }
 }
 

@@ -71,7 +71,16 @@ fn stale_due_row_is_deleted_without_expiring_value() {
     let key = fixture.record_key("session");
     fixture.write(
         DueKind::ALL
-            .map(|kind| due_work::put(DueWork { kind, unix_second: 0 }.row_key(&key), 1))
+            .map(|kind| {
+                due_work::put(
+                    DueWork {
+                        kind,
+                        unix_second: 0,
+                    }
+                    .row_key(&key),
+                    1,
+                )
+            })
             .into(),
     );
     fixture.restart();

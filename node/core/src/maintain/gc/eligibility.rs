@@ -44,7 +44,11 @@ pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeU
 }
 
 /// Returns the digest and the goal that a key's first owner should propose now, if any.
-pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Option<(u128, GcAction)> {
+pub(crate) fn proposal(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Option<(u128, GcAction)> {
     if state.is_all_tombstones() && is_past_tombstone_age(cx, state.modified_at_ms()) {
         return Some((digest(state), GcAction::Purge));
     }
@@ -54,7 +58,10 @@ pub(crate) fn proposal(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Opti
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
             let base = counter.propose_compaction(&directories, cutoff_ms(cx)?)?;
-            Some((counter.compacted_part_hash(&base)?, GcAction::CompactCounter(Box::new(base))))
+            Some((
+                counter.compacted_part_hash(&base)?,
+                GcAction::CompactCounter(Box::new(base)),
+            ))
         }
         RecordCompaction::PruneVector => {
             has_long_vector(cx.limits, state).then(|| (digest(state), GcAction::PruneVector))

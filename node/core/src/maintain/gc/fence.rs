@@ -8,8 +8,8 @@
 use quorate_ring::NodeId;
 
 use super::{
-    round::TombstoneGc,
     eligibility::holds_hint,
+    round::TombstoneGc,
     voter::{readiness, send},
 };
 use crate::{

@@ -14,19 +14,20 @@ use super::{queue::GcQueue, voter::GcVoter};
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{Event, CoveragePoint},
+        event::{CoveragePoint, Event},
         notice::InternalEvent,
     },
-    message::gc::{Candidate, GcMessage, GcReadiness, GcAction},
+    message::gc::{Candidate, GcAction, GcMessage, GcReadiness},
     model::{gc_epoch::GcEpoch, versions::counter::CompactionRound},
-    runtime::{context::Cx, scatter_gather::Gather, operation::Reply, resend::ResendTimer},
+    runtime::{context::Cx, operation::Reply, resend::ResendTimer, scatter_gather::Gather},
 };
 
 /// Pause between two checks for keys that are due for GC.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a node has blocked a GC round, for example by being down.
 const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
-const HANDOFF_PENDING_REASON: &str = "has left the ring, but has not confirmed handing off all its data";
+const HANDOFF_PENDING_REASON: &str =
+    "has left the ring, but has not confirmed handing off all its data";
 /// The shortest pause before a request is sent again.
 const RESEND_MIN: Duration = Duration::from_millis(250);
 
@@ -100,9 +101,9 @@ impl TombstoneGc {
     }
 
     pub(crate) fn next_timeout(&self) -> Instant {
-        self.round
-            .as_ref()
-            .map_or(self.next_round_at, |round| round.calls.next_timeout(round.deadline))
+        self.round.as_ref().map_or(self.next_round_at, |round| {
+            round.calls.next_timeout(round.deadline)
+        })
     }
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
@@ -171,7 +172,8 @@ impl TombstoneGc {
                 continue;
             }
             if let GcAction::CompactCounter(base) = &mut candidate.action {
-                let Some(number) = *number.get_or_insert_with(|| cx.replica.next_compaction_number())
+                let Some(number) =
+                    *number.get_or_insert_with(|| cx.replica.next_compaction_number())
                 else {
                     continue;
                 };
@@ -280,7 +282,8 @@ impl TombstoneGc {
                 // All members now refuse older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_counter_compaction) {
-                    cx.out.event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
+                    cx.out
+                        .event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
                 }
                 round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
             }
@@ -296,7 +299,9 @@ impl TombstoneGc {
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
             let network_time = cx.cluster.gossip.round_trip_max() * 3;
-            let mut pause = cx.governor.untracked_pause(took.saturating_sub(network_time));
+            let mut pause = cx
+                .governor
+                .untracked_pause(took.saturating_sub(network_time));
             // A backlog means that clients delete faster than the governor lets the node collect.
             if self.candidates.has_backlog() {
                 pause = pause.min(took * 3);
@@ -311,12 +316,20 @@ impl TombstoneGc {
             cx.out.event(Event::GcBlocked { node, why: reason });
         }
         let since = same.map_or(cx.now.mono, |blocker| blocker.since);
-        self.blocker = Some(Blocker { node, reason, since });
+        self.blocker = Some(Blocker {
+            node,
+            reason,
+            since,
+        });
     }
 
     /// Returns who keeps this node from collecting the keys that wait, if anybody does.
     pub(crate) fn blocker(&self, cluster: &Cluster) -> Option<GcBlocker> {
-        let Blocker { node, reason, since } = self.blocker?;
+        let Blocker {
+            node,
+            reason,
+            since,
+        } = self.blocker?;
         Some(GcBlocker {
             node: cluster.name(node),
             reason: reason.to_owned(),
@@ -351,7 +364,9 @@ impl GcRound {
     /// Returns the indexes of the keys about which the current step asks a member.
     fn keys_for_member(&self, member: NodeId) -> Vec<usize> {
         let only_counters = matches!(self.step, GcStep::VoteAgain);
-        let is_included = |key: &RoundKey| key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters);
+        let is_included = |key: &RoundKey| {
+            key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters)
+        };
         (0..self.keys.len())
             .filter(|at| is_included(&self.keys[*at]))
             .collect()
@@ -370,7 +385,11 @@ impl GcRound {
             self.calls
                 .call(cx, member, self.step_request(&self.keys_for_member(member)));
         }
-        let slowest = self.calls.called_nodes().map(|node| cx.rpc_timeout(node)).max();
+        let slowest = self
+            .calls
+            .called_nodes()
+            .map(|node| cx.rpc_timeout(node))
+            .max();
         // A member reads or writes many records before it answers.
         let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
         self.calls.set_timer(cx, ResendTimer::new(pause));

@@ -15,7 +15,7 @@ use crate::{
     maintain::gc::{CANDIDATES_MAX, proposal},
     message::{
         Message, RpcId, WriteAck,
-        gc::{Candidate, GcMessage, GcReadiness, GcAction},
+        gc::{Candidate, GcAction, GcMessage, GcReadiness},
         hint::HintMessage,
         ring::{RingChangeProgress, RingMessage},
     },
@@ -23,7 +23,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, OpHash, VersionSet,
-            counter::{AckState, Counter, WindowEnd, Increment},
+            counter::{AckState, Counter, Increment, WindowEnd},
             digest,
         },
     },
@@ -83,7 +83,10 @@ fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId,
 fn send_request(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
     fixture.receive(from, Message::Gc { id, body });
-    take_gc_messages(fixture).into_iter().map(|(_, (_, body))| body).next()
+    take_gc_messages(fixture)
+        .into_iter()
+        .map(|(_, (_, body))| body)
+        .next()
 }
 
 fn fence(fixture: &Fixture, key: &str) -> GcMessage {
@@ -153,7 +156,11 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
         agreed: vec![false],
     };
     fixture.receive_from(from, Message::Gc { id, body });
-    assert_eq!(take_gc_messages(&mut fixture), [], "there is nothing to fence");
+    assert_eq!(
+        take_gc_messages(&mut fixture),
+        [],
+        "there is nothing to fence"
+    );
     assert!(fixture.stored(&key).is_some());
 }
 
@@ -203,11 +210,13 @@ fn counter_compaction_needs_second_vote_after_fence() {
     for agrees in [true, false] {
         let (mut fixture, key) = with_fenced_compaction();
         let mut votes = take_gc_messages(&mut fixture);
-        assert!(
-            votes
-                .iter()
-                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { is_second_vote: true, .. }))
-        );
+        assert!(votes.iter().all(|(_, (_, vote))| matches!(
+            vote,
+            GcMessage::Vote {
+                is_second_vote: true,
+                ..
+            }
+        )));
         accept_request(&mut fixture, votes.remove(0));
         let (from, (id, _)) = votes.remove(0);
         let body = GcMessage::Voted {
@@ -234,13 +243,19 @@ fn down_member_blocks_gc() {
     assert_eq!(blocking_nodes(&fixture), [node(3)]);
     fixture.restart_peers();
     fixture.advance_ms(5_000);
-    assert!(!take_gc_messages(&mut fixture).is_empty(), "the key has waited");
+    assert!(
+        !take_gc_messages(&mut fixture).is_empty(),
+        "the key has waited"
+    );
 }
 
 #[test]
 fn unstaged_joining_node_does_not_block_gc() {
     let (mut fixture, key) = with_tombstone();
-    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
+    fixture
+        .node
+        .handle_join_request(fixture.now, &member(9))
+        .unwrap();
     enqueue_tombstone(&mut fixture, &key);
     assert!(!take_gc_messages(&mut fixture).is_empty());
 }
@@ -248,7 +263,10 @@ fn unstaged_joining_node_does_not_block_gc() {
 #[test]
 fn staged_nonmember_blocks_gc_until_empty() {
     let (mut fixture, key) = with_tombstone();
-    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
+    fixture
+        .node
+        .handle_join_request(fixture.now, &member(9))
+        .unwrap();
     fixture.ring_request(RingRequest::Stage(StagedChange::Join {
         nodes: vec![member(9).name],
         zone: None,
@@ -256,7 +274,10 @@ fn staged_nonmember_blocks_gc_until_empty() {
     }));
     enqueue_tombstone(&mut fixture, &key);
     assert_eq!(
-        (take_gc_messages(&mut fixture).len(), blocking_nodes(&fixture)),
+        (
+            take_gc_messages(&mut fixture).len(),
+            blocking_nodes(&fixture)
+        ),
         (0, vec![node(9)])
     );
     let empty = RingChangeProgress {
@@ -278,7 +299,10 @@ fn gc_round_without_responses_is_abandoned_and_retried() {
     let first = take_gc_messages(&mut fixture).remove(0).1.0;
     // The node abandons the GC round, and pauses up to 10 s before the next one.
     fixture.advance_ms(20_000);
-    assert!(!blocking_nodes(&fixture).is_empty(), "an operator can see it");
+    assert!(
+        !blocking_nodes(&fixture).is_empty(),
+        "an operator can see it"
+    );
     let last = take_gc_messages(&mut fixture)
         .pop()
         .expect("another round has begun")

@@ -9,20 +9,20 @@ use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::Limit;
 
 use super::{
-    queue::ROUND_KEYS_MAX,
     eligibility::{holds_hint, is_past_tombstone_age},
+    queue::ROUND_KEYS_MAX,
 };
 use crate::{
     effect::event::Event,
     message::{
-        TrafficClass, Message, RpcId,
-        gc::{Candidate, GcMessage, GcReadiness, GcAction},
+        Message, RpcId, TrafficClass,
+        gc::{Candidate, GcAction, GcMessage, GcReadiness},
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{VersionSet, digest},
     },
-    replica::{Caller, CorruptionId, JobResult, CompactionVote, GcRequest, LocalRecord, Job},
+    replica::{Caller, CompactionVote, CorruptionId, GcRequest, Job, JobResult, LocalRecord},
     runtime::context::Cx,
     storage::{RecordKey, identity::lifecycle::Lifecycle},
 };
@@ -98,7 +98,8 @@ impl GcVoter {
             } => {
                 // A record that was damaged between two votes may have passed on a state without the first.
                 let corruption = cx.replica.last_corruption();
-                let is_invalidated = again && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
+                let is_invalidated =
+                    again && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
                 if !again {
                     self.corruption_at_vote.insert((slot, from), corruption);
                 }
@@ -155,7 +156,13 @@ impl GcVoter {
         self.last_task_id += 1;
         let task = self.last_task_id;
         let commits = matches!(work, VoterWork::Commit { .. });
-        let is_first = matches!(work, VoterWork::Vote { is_second_vote: false, .. });
+        let is_first = matches!(
+            work,
+            VoterWork::Vote {
+                is_second_vote: false,
+                ..
+            }
+        );
         let pending = VoterTask {
             from,
             rpc,
@@ -230,7 +237,8 @@ impl GcVoter {
                 if at.is_ok_and(|at| agrees_to_gc(cx, &local_state, &proposed[at])) {
                     agreed.insert(record_key.clone());
                     let of_key = |version_set| min_gc_epoch_for(cx, record_key, version_set);
-                    *min_gc_epoch = (*min_gc_epoch).max(local_state.version_set().map_or(0, of_key));
+                    *min_gc_epoch =
+                        (*min_gc_epoch).max(local_state.version_set().map_or(0, of_key));
                 }
             }
             _ => {}
@@ -240,7 +248,11 @@ impl GcVoter {
     }
 
     fn reply_if_complete(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self.tasks.get(&task).is_none_or(|task| task.pending_jobs > 0) {
+        if self
+            .tasks
+            .get(&task)
+            .is_none_or(|task| task.pending_jobs > 0)
+        {
             return;
         }
         let Some(task) = self.tasks.remove(&task) else {
@@ -255,7 +267,11 @@ impl GcVoter {
                 ..
             } => GcMessage::Voted {
                 readiness: GcReadiness::Ready,
-                gc_epoch: cx.replica.gc_epochs.of_slot(slot).max(GcEpoch::new(min_gc_epoch)),
+                gc_epoch: cx
+                    .replica
+                    .gc_epochs
+                    .of_slot(slot)
+                    .max(GcEpoch::new(min_gc_epoch)),
                 agreed: proposed
                     .iter()
                     .map(|candidate| agreed.contains(&candidate.record_key))
@@ -355,5 +371,6 @@ pub(crate) fn readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadine
 }
 
 pub(crate) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
-    cx.out.send(to, TrafficClass::Bulk, Message::Gc { id, body });
+    cx.out
+        .send(to, TrafficClass::Bulk, Message::Gc { id, body });
 }

@@ -15,7 +15,7 @@ use crate::{
     },
     model::key::successor,
     replica::{OpHandle, merkle_hash::RecordHasher},
-    runtime::{context::Cx, scatter_gather::Gather, operation::Reply, resend::ResendTimer},
+    runtime::{context::Cx, operation::Reply, resend::ResendTimer, scatter_gather::Gather},
     storage::scan::{StoreRange, bucket_of, token_of},
 };
 
@@ -111,8 +111,16 @@ impl DigestComparison {
         let (owner, page) = self.calls.accept(cx, reply)?;
         self.calls.record(owner, ());
         let mut records = self.records.remove(&owner)?;
-        let RangePage { last_key: stop, extra, .. } = page.ok()?;
-        let PageExtra::Digest { mut hashes, time_share: share } = extra? else {
+        let RangePage {
+            last_key: stop,
+            extra,
+            ..
+        } = page.ok()?;
+        let PageExtra::Digest {
+            mut hashes,
+            time_share: share,
+        } = extra?
+        else {
             return None;
         };
         if hashes != [digest(&records)] {

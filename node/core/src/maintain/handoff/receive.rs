@@ -15,11 +15,11 @@ use super::{RECORD_TIMEOUT, record_hash};
 use crate::{
     effect::{event::Event, notice::Notice},
     message::{
-        TrafficClass, Message, RpcId, WriteAck,
-        handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord, HandoffReceipt},
+        Message, RpcId, TrafficClass, WriteAck,
+        handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffReceipt, HandoffRecord},
     },
     model::versions::VersionVector,
-    replica::{Caller, JobResult, LocalRecord, Job, Merge, OpHandle, Rejection},
+    replica::{Caller, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
     runtime::{
         context::Cx,
         operation::{Flow, Input, Operation, Operations},
@@ -44,10 +44,11 @@ pub(crate) fn begin(
     }
     let running = operations.handles_of_type::<ReceiveHandoffOp>();
     let is_same = |op: &mut ReceiveHandoffOp| op.sender == sender && op.id == id;
-    if running
-        .iter()
-        .any(|other| operations.get::<ReceiveHandoffOp>(*other).is_some_and(is_same))
-    {
+    if running.iter().any(|other| {
+        operations
+            .get::<ReceiveHandoffOp>(*other)
+            .is_some_and(is_same)
+    }) {
         return;
     }
     let mut op = ReceiveHandoffOp {

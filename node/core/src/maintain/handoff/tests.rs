@@ -15,7 +15,7 @@ use super::record_hash;
 use crate::{
     message::{
         Message, RpcId, WriteAck,
-        handoff::{Handoff, HandoffRecord, HandoffReceipt},
+        handoff::{Handoff, HandoffReceipt, HandoffRecord},
         hint::HintMessage,
         ring::RingMessage,
     },
@@ -198,7 +198,8 @@ fn cleanup_rescans_only_after_ring_change_even_if_missed() {
     fixture.restart();
     fixture.advance_ms(2_000);
     assert_eq!(fixture.take_handoffs(), []);
-    let aborted = moving_config(&fixture.config(), &[1, 2, 3]).abort_change(|_| quorate_ring::NodeUuid::ANY);
+    let aborted =
+        moving_config(&fixture.config(), &[1, 2, 3]).abort_change(|_| quorate_ring::NodeUuid::ANY);
     fixture.adopt(&aborted.unwrap());
     assert_eq!(fixture.take_handoffs().len(), 3);
 }

@@ -6,13 +6,13 @@ use quorate_wire::{Limit, frame::RESPONSE_BYTES_MAX};
 use super::HintedHandoff;
 use crate::{
     effect::event::Event,
-    maintain::hints::lookup::{LOOKUPS_MAX, HintLookup},
+    maintain::hints::lookup::{HintLookup, LOOKUPS_MAX},
     message::{
-        TrafficClass, Message, RpcId, WriteAck,
-        hint::{FetchHints, StoredHints, HintCounts, HintMessage},
+        Message, RpcId, TrafficClass, WriteAck,
+        hint::{FetchHints, HintCounts, HintMessage, StoredHints},
     },
     model::{gc_epoch::GcEpoch, versions::VersionSet},
-    replica::{Caller, JobResult, LocalRecord, Job, Location, Merge},
+    replica::{Caller, Job, JobResult, LocalRecord, Location, Merge},
     runtime::{context::Cx, operation::Operations},
     storage::{RecordKey, format},
 };
@@ -141,8 +141,11 @@ fn store_hint(
             return;
         }
     };
-    cx.out
-        .send(from, TrafficClass::Data, Message::Replicated { id, verdict });
+    cx.out.send(
+        from,
+        TrafficClass::Data,
+        Message::Replicated { id, verdict },
+    );
 }
 
 fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
@@ -152,8 +155,11 @@ fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
         gc_epoch: lookup.gc_epoch,
     });
     let id = lookup.id;
-    cx.out
-        .send(lookup.requester, TrafficClass::Data, Message::Hint { id, body });
+    cx.out.send(
+        lookup.requester,
+        TrafficClass::Data,
+        Message::Hint { id, body },
+    );
 }
 
 /// True if no version has a value.

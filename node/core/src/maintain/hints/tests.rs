@@ -14,7 +14,7 @@ use crate::{
     message::{
         Message, RpcId, WriteAck,
         handoff::{Handoff, HandoffRecord},
-        hint::{FetchHints, StoredHints, HintMessage},
+        hint::{FetchHints, HintMessage, StoredHints},
         ring::RingMessage,
     },
     model::{
@@ -257,9 +257,10 @@ fn hint_lookup_returns_all_hints_of_key() {
     fixture.receive(3, Message::Hint { id: RpcId(1), body });
     let responses = fixture.take_sent(|message| match message {
         Message::Hint {
-            body: HintMessage::Fetched(StoredHints {
-                complete, hints, ..
-            }),
+            body:
+                HintMessage::Fetched(StoredHints {
+                    complete, hints, ..
+                }),
             ..
         } => Some((*complete, hints.clone())),
         _ => None,

@@ -15,7 +15,7 @@ use quorate_wire::QuarantineReason;
 use crate::{
     replica::Replica,
     storage::{
-        Table, IoId, Write, format,
+        IoId, Table, Write, format,
         gap::{Gap, in_gaps},
         identity::{Identity, incarnation_table::IncarnationTable},
         quarantine::{self, QuarantineKey},
@@ -244,7 +244,9 @@ impl Quarantine {
     /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
     /// with the change that causes the quarantine.
     pub(crate) fn start_marker_write(&self) -> Option<Write> {
-        self.active.as_ref().map(|(reason, _)| quarantine::put_marker(*reason))
+        self.active
+            .as_ref()
+            .map(|(reason, _)| quarantine::put_marker(*reason))
     }
 
     /// Records that the start of the quarantine is on disk.
@@ -336,7 +338,8 @@ impl RedundancyCheck {
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes, gaps: &[Gap]) -> bool {
     let decoded = QuarantineKey::parse(key).and_then(|QuarantineKey { key, .. }| {
         let (reason, record) = quarantine::decode_value(value)?;
-        let is_refilled = reason == QuarantineReason::LostWrites && !in_gaps(gaps, key.bucket, key.token);
+        let is_refilled =
+            reason == QuarantineReason::LostWrites && !in_gaps(gaps, key.bucket, key.token);
         let decode = |bytes| format::decode(&key, bytes).ok();
         Some((decode(&record)?.version_set, decode(replica)?, is_refilled))
     });

@@ -106,7 +106,8 @@ pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
     let gc_epochs = &mut cx.replica.gc_epochs;
     let record = gc_epochs.prepare_raise(raise.slot, raise.gc_epoch);
     let write = Write::meta(META_GC_EPOCHS_KEY, record);
-    cx.out.persist(vec![write], Continuation::GcEpochRaised(raise));
+    cx.out
+        .persist(vec![write], Continuation::GcEpochRaised(raise));
 }
 
 /// Puts a stored GC epoch into force: records read under older ones are refused from now on. Returns true if
@@ -144,7 +145,8 @@ pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
     let left = gc_epochs.left_at();
     gc_epochs.clear_left_ring();
     let write = Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
-    cx.out.persist(vec![write], Continuation::LeftRingCleared(left));
+    cx.out
+        .persist(vec![write], Continuation::LeftRingCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was

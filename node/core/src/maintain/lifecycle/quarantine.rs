@@ -31,8 +31,9 @@ use crate::{
     model::key::successor,
     runtime::context::Cx,
     storage::{
-        ScanBounds, Command, RecordKey, Table, IoId, Unreadable, Write, transfer_checkpoint, gap::RecordLoss,
+        Command, IoId, RecordKey, ScanBounds, Table, Unreadable, Write, gap::RecordLoss,
         gc_epochs::META_GC_EPOCHS_KEY, identity::lifecycle::Lifecycle, quarantine,
+        transfer_checkpoint,
     },
 };
 
@@ -125,7 +126,12 @@ impl DirectoryState {
         };
         let io_id = cx.out.new_io_id();
         let table = position.table;
-        let bounds = ScanBounds::new(position.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+        let bounds = ScanBounds::new(
+            position.start.clone(),
+            Bytes::new(),
+            BATCH_ITEMS,
+            BATCH_BYTES,
+        );
         *step = QuarantineStep::Reading(position.clone(), io_id);
         cx.out.scan(
             ScanPurpose::Quarantine,
@@ -180,14 +186,21 @@ impl DirectoryState {
         self.write_quarantine(cx, writes, next);
     }
 
-    fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, next: Option<ScanPosition>) {
+    fn write_quarantine(
+        &mut self,
+        cx: &mut Cx<'_>,
+        writes: Vec<Write>,
+        next: Option<ScanPosition>,
+    ) {
         let is_last = next.is_none();
         if let Some((_, step)) = &mut self.quarantine.active {
             *step = QuarantineStep::Writing(next);
         }
         if is_last {
-            cx.out
-                .emit_urgent(InternalEvent::ClearLossMarker(RecordLoss::Quarantine, writes));
+            cx.out.emit_urgent(InternalEvent::ClearLossMarker(
+                RecordLoss::Quarantine,
+                writes,
+            ));
         } else if writes.is_empty() {
             self.on_quarantine_written(cx);
         } else {

@@ -10,16 +10,16 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::outbox::{Continuation, ScanPurpose},
-    maintain::lifecycle::directory_state::{RedundancyCheck, DirectoryState, QuarantineScan},
+    maintain::lifecycle::directory_state::{DirectoryState, QuarantineScan, RedundancyCheck},
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
     },
     model::key::successor,
     replica::Replica,
     runtime::context::Cx,
     storage::{
-        ScanBounds, Command, Table, IoId, Unreadable, Write,
+        Command, IoId, ScanBounds, Table, Unreadable, Write,
         quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
@@ -83,7 +83,8 @@ impl DirectoryState {
 
     /// True if the quarantined records have changed since the last count.
     pub(crate) fn is_recount_due(&self, replica: &Replica) -> bool {
-        let changed = self.quarantine_count.needs_recount || self.quarantine_count.replica_counter != replica.quarantined_count();
+        let changed = self.quarantine_count.needs_recount
+            || self.quarantine_count.replica_counter != replica.quarantined_count();
         changed && !self.is_counting()
     }
 
@@ -133,7 +134,11 @@ impl DirectoryState {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let Some((_, purpose)) = self.quarantine_count.scan.take_if(|(expected, _)| *expected == io_id) else {
+        let Some((_, purpose)) = self
+            .quarantine_count
+            .scan
+            .take_if(|(expected, _)| *expected == io_id)
+        else {
             return;
         };
         if let QuarantineScan::Compare(mut comparison) = purpose {

@@ -21,7 +21,8 @@ impl DirectoryState {
         let wait = cx.limits.registration_wait;
         let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
         let is_bootstrapping = cx.cluster.config.directory(cx.cluster.me) == Some(NodeUuid::ANY);
-        let is_registered = self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild());
+        let is_registered =
+            self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild());
         let registration = &self.registration;
         let counts = |node: &NodeId| registration.serving_reads.contains(node);
         let has_quorum = is_registered

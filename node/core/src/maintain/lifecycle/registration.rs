@@ -27,17 +27,17 @@ use crate::{
     maintain::lifecycle::directory_state::{
         ANNOUNCE_INTERVAL, DirectoryState, Registration, RegistrationState as State,
     },
-    message::{AnnounceResponse, TrafficClass, Message, RpcId, ring::RingMessage},
+    message::{AnnounceResponse, Message, RpcId, TrafficClass, ring::RingMessage},
     runtime::context::Cx,
     storage::{
         Write,
         identity::{
             Identity,
-            lifecycle::Lifecycle,
             incarnation_table::{
                 Announcement, DirectoryVerdict, IncarnationTable, KnownIncarnation,
                 META_INCARNATIONS_KEY,
             },
+            lifecycle::Lifecycle,
         },
     },
 };
@@ -55,8 +55,12 @@ impl Registration {
     /// handshakes and a write to a disk. When all nodes start together, the answers so set the pace.
     fn limit_announcements(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
         let now = cx.now.mono;
-        self.announced_at.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
-        let awaited = self.announced_at.keys().filter(|node| !self.confirmed_by.contains(node));
+        self.announced_at
+            .retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
+        let awaited = self
+            .announced_at
+            .keys()
+            .filter(|node| !self.confirmed_by.contains(node));
         let awaited = awaited.count();
         let cluster = cx.cluster;
         missing.retain(|node| !self.announced_at.contains_key(node));
@@ -72,7 +76,8 @@ impl Registration {
         });
         let awaited_max = IN_FLIGHT_MIN.max(cluster.config.voters.len() / MEMBERS_PER_IN_FLIGHT);
         missing.truncate(awaited_max.saturating_sub(awaited));
-        self.announced_at.extend(missing.iter().map(|node| (*node, now)));
+        self.announced_at
+            .extend(missing.iter().map(|node| (*node, now)));
     }
 }
 
@@ -353,7 +358,9 @@ impl DirectoryState {
         let now = cx.now.mono;
         let waited = registration.started_at + cx.limits.registration_wait <= now;
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
-        let all = up.clone().all(|node| registration.confirmed_by.contains(node));
+        let all = up
+            .clone()
+            .all(|node| registration.confirmed_by.contains(node));
         let current = registration.newest_epoch <= cx.cluster.config.epoch;
         let accepts = registration.is_accepted() || (majority && current && (all || waited));
         // A directory that the configuration does not name may be an empty replacement.
@@ -363,7 +370,8 @@ impl DirectoryState {
             .cluster
             .is_majority_of_site(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let may_allocate_dots = others.is_empty() || Registration::majority_of(others.len()) <= confirmed;
+        let may_allocate_dots =
+            others.is_empty() || Registration::majority_of(others.len()) <= confirmed;
         let state = &mut self.registration.state;
         match state {
             State::ChangingUuid { .. } | State::Complete => {}

@@ -15,7 +15,7 @@ use crate::{
         ring::RingMessage,
     },
     node::fixture::{Fixture, OWN_UUID, node, ranges::row},
-    storage::identity::{lifecycle::Lifecycle, incarnation_table::DirectoryVerdict},
+    storage::identity::{incarnation_table::DirectoryVerdict, lifecycle::Lifecycle},
 };
 
 /// A registered node that has stored a key.
@@ -150,7 +150,11 @@ fn rejected_directory_quarantines_its_records() {
         fixture.stored(&key).is_none(),
         "it may be deleted elsewhere"
     );
-    assert_eq!(fixture.quarantined_count(), 1, "an operator can still find it");
+    assert_eq!(
+        fixture.quarantined_count(),
+        1,
+        "an operator can still find it"
+    );
 }
 
 #[test]
@@ -166,7 +170,11 @@ fn cloned_directory_is_detected_and_gets_new_uuid() {
         counts_for_reads: true,
     });
     fixture.receive(2, other);
-    assert_ne!(uuid(&fixture), OWN_UUID, "two processes would create equal dots");
+    assert_ne!(
+        uuid(&fixture),
+        OWN_UUID,
+        "two processes would create equal dots"
+    );
 }
 
 #[test]
@@ -275,7 +283,9 @@ fn lost_directory_is_rebuilt_before_serving() {
     let record_key = fixture.record_key(&key);
     let item = row(&record_key, fixture.record(&key, "kept"));
     fixture.adopt(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
-    let suspending = fixture.config().with_suspended(&[node(1)], "lost".to_owned());
+    let suspending = fixture
+        .config()
+        .with_suspended(&[node(1)], "lost".to_owned());
     fixture.adopt(&suspending);
     // The second source of a range is asked only after the pause that ends the first transfer.
     let mut from = Vec::new();

@@ -47,7 +47,12 @@ pub(crate) struct WaitingRequest {
 
 impl ProgressPoller {
     /// Polls the members, if that is due. A poll carries this node's `own` report.
-    pub(crate) fn poll_if_due(&mut self, cx: &mut Cx<'_>, reports: &ProgressReports, own: &RingChangeProgress) {
+    pub(crate) fn poll_if_due(
+        &mut self,
+        cx: &mut Cx<'_>,
+        reports: &ProgressReports,
+        own: &RingChangeProgress,
+    ) {
         let cluster = cx.cluster;
         let now = cx.now.mono;
         let voters = cluster.config.voters.iter().map(|voter| voter.node);
@@ -119,7 +124,11 @@ impl ProgressPoller {
     }
 
     /// Returns the requests that need wait no longer.
-    pub(crate) fn take_ready(&mut self, cx: &Cx<'_>, reports: &ProgressReports) -> Vec<WaitingRequest> {
+    pub(crate) fn take_ready(
+        &mut self,
+        cx: &Cx<'_>,
+        reports: &ProgressReports,
+    ) -> Vec<WaitingRequest> {
         let has_all = !self.waiting.is_empty() && !lacks_reports(cx, reports);
         let is_ready = |waiting: &mut WaitingRequest| has_all || waiting.deadline <= cx.now.mono;
         self.waiting.extract_if(.., is_ready).collect()
@@ -138,8 +147,9 @@ impl ProgressPoller {
 fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
     let cluster = cx.cluster;
     let mut members = cluster.config.members_of_both_rings();
-    members
-        .retain(|node| !cluster.gossip.is_full_mesh() && *node != cluster.me && cluster.is_up(*node));
+    members.retain(|node| {
+        !cluster.gossip.is_full_mesh() && *node != cluster.me && cluster.is_up(*node)
+    });
     members
 }
 

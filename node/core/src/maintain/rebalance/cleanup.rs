@@ -18,22 +18,22 @@ use quorate_wire::JobProgress;
 
 use crate::{
     effect::{
-        notice::{HandoffResult, HandoffOutcome},
+        notice::{HandoffOutcome, HandoffResult},
         outbox::{Continuation, ScanPurpose},
     },
-    maintain::handoff::{HandoffOp, BATCH_BYTES, congestion::CongestionWindow},
+    maintain::handoff::{BATCH_BYTES, HandoffOp, congestion::CongestionWindow},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
     model::key::successor,
     replica::{Location, OpHandle, absence_proof::RangeTracker},
     runtime::{
         context::Cx,
-        governor::{TransferStep, SHARE_ALL},
-        progress_meter::{ProgressMeter, millionths_below},
+        governor::{SHARE_ALL, TransferStep},
         operation::Operations,
+        progress_meter::{ProgressMeter, millionths_below},
     },
     serve::put,
     storage::{
-        ScanBounds, Command, RecordKey, Table, IoId, Unreadable, Write,
+        Command, IoId, RecordKey, ScanBounds, Table, Unreadable, Write,
         gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEANUP_KEY,
@@ -106,7 +106,8 @@ impl Cleanup {
     /// Starts the next handoff, scan or pass, if there is room. Returns true if the node is clean.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         self.paused_until.take_if(|until| *until <= cx.now.mono);
-        let is_waiting = self.paused_until.is_some() || self.batches.len() >= self.window.batches_max();
+        let is_waiting =
+            self.paused_until.is_some() || self.batches.len() >= self.window.batches_max();
         if is_waiting || cx.cluster.config.phase != Phase::Stable {
             return false;
         }
@@ -231,7 +232,9 @@ impl Cleanup {
                 end: self.cursor.clone().unwrap_or_default(),
                 ..StoreRange::default()
             };
-            cx.replica.range_trackers.on_range_scanned(watch, &covered, &page);
+            cx.replica
+                .range_trackers
+                .on_range_scanned(watch, &covered, &page);
         }
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {

@@ -100,8 +100,10 @@ fn config_with_initial_uuids(
             None => delay = INITIAL_MEMBERS_WAIT,
         }
     }
-    (agreement.await_turn(cx, delay) && !voters.is_empty() && !agreement.is_proposing()).then(|| {
-        let note = format!("{}; their directories are named", config.note);
-        config.with_directories(&voters, note)
-    })
+    (agreement.await_turn(cx, delay) && !voters.is_empty() && !agreement.is_proposing()).then(
+        || {
+            let note = format!("{}; their directories are named", config.note);
+            config.with_directories(&voters, note)
+        },
+    )
 }

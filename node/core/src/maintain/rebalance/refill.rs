@@ -26,9 +26,9 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 
 use self::{
     coverage::{
-        Coverage, difference, intersection, is_strong, replicas, filter_gaps, union, unreplicated,
+        Coverage, difference, filter_gaps, intersection, is_strong, replicas, union, unreplicated,
     },
-    suspect_records::{RECOVERY_POLL, RECOVERY_POLLS_MAX, GapSweepOp},
+    suspect_records::{GapSweepOp, RECOVERY_POLL, RECOVERY_POLLS_MAX},
 };
 use crate::{
     cluster::Cluster,
@@ -36,7 +36,7 @@ use crate::{
     maintain::{
         agreement::version_floors::raise_version_floors,
         transfer::{
-            plan::{self, TransferReason, Transfer},
+            plan::{self, Transfer, TransferReason},
             queue::TransferQueue,
         },
     },
@@ -194,8 +194,10 @@ impl Refill {
         self.repeated_pulls = 0;
         self.restart(operations);
         queue.cancel_plan(operations, TransferReason::Refill);
-        let (old, new): (Vec<Gap>, Vec<Gap>) =
-            cluster.gaps.iter().partition(|gap| self.is_known_gap(**gap));
+        let (old, new): (Vec<Gap>, Vec<Gap>) = cluster
+            .gaps
+            .iter()
+            .partition(|gap| self.is_known_gap(**gap));
         self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_in(operations, &union(cluster, &new, &[]));
         // What was found out or accepted about an earlier loss does not apply to a new one.
@@ -223,8 +225,11 @@ impl Refill {
             return;
         };
         let cluster = cx.cluster;
-        let is_moving = reason == TransferReason::RingChange && cluster.config.phase == Phase::Moving;
-        if !is_moving && (reason == TransferReason::RingChange || cluster.config.phase != Phase::Stable) {
+        let is_moving =
+            reason == TransferReason::RingChange && cluster.config.phase == Phase::Moving;
+        if !is_moving
+            && (reason == TransferReason::RingChange || cluster.config.phase != Phase::Stable)
+        {
             return;
         }
         let is_pulled = |bucket, token| {
@@ -343,8 +348,10 @@ impl Refill {
         let removals = before.difference(&after).map(|gap| gap.delete_marker());
         let opens = after.difference(&before).map(|gap| gap.put_marker());
         let batch = removals.chain(opens).collect();
-        cx.out
-            .emit_urgent(InternalEvent::ClearLossMarker(RecordLoss::Gap(closed), batch));
+        cx.out.emit_urgent(InternalEvent::ClearLossMarker(
+            RecordLoss::Gap(closed),
+            batch,
+        ));
         self.known_gaps.extend(after);
     }
 

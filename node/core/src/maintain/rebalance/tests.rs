@@ -6,11 +6,13 @@
 )]
 
 mod buckets;
-mod data_movement;
 mod cluster_version;
+mod data_movement;
 mod voting;
 
-use quorate_ring::{Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges, Voter};
+use quorate_ring::{
+    Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges, Voter,
+};
 use quorate_wire::{Response, RingRequest, StagedChange};
 
 use crate::{
@@ -259,7 +261,11 @@ fn plan_includes_changes_staged_on_other_nodes() {
     );
     assert_ne!(plan(&mut fixture), before);
     let late = commit(&mut fixture, &before);
-    assert_eq!(fixture.error_code(late), "conflict", "nobody has seen this plan");
+    assert_eq!(
+        fixture.error_code(late),
+        "conflict",
+        "nobody has seen this plan"
+    );
 }
 
 #[test]
@@ -279,9 +285,16 @@ fn multi_node_join_is_staged_atomically() {
     fixture.restart();
     for nodes in [&["n4", "unknown"][..], &["n4", "n2"], &[]] {
         let rejected = stage_one(&mut fixture, join(nodes));
-        assert_eq!(fixture.error_code(rejected), "invalid_argument", "{nodes:?}");
+        assert_eq!(
+            fixture.error_code(rejected),
+            "invalid_argument",
+            "{nodes:?}"
+        );
         let state = fixture.ring_request(RingRequest::Transfers);
-        assert!(fixture.expect_ring_status(state).staged.is_empty(), "{nodes:?}");
+        assert!(
+            fixture.expect_ring_status(state).staged.is_empty(),
+            "{nodes:?}"
+        );
     }
     let staged = stage_one(&mut fixture, join(&["n4", "n5"]));
     let staged = &fixture.expect_ring_status(staged).staged;
@@ -357,7 +370,9 @@ fn idle_progress_reports_rotate_through_all_members() {
     fixture.advance_ms(10_000);
     let reports = |fixture: &mut Fixture| {
         fixture.take_sent(|message| match message {
-            Message::Ring { message, .. } => matches!(message, RingMessage::ProgressReport(_)).then_some(()),
+            Message::Ring { message, .. } => {
+                matches!(message, RingMessage::ProgressReport(_)).then_some(())
+            }
             _ => None,
         })
     };

@@ -26,7 +26,11 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent(|message| match message {
         Message::Fetch {
             id,
-            request: Fetch { digest_threshold: None, .. },
+            request:
+                Fetch {
+                    digest_threshold: None,
+                    ..
+                },
             ..
         } => Some(*id),
         _ => None,
@@ -68,7 +72,10 @@ fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
         } => Some((state.clone(), *suspect)),
         _ => None,
     });
-    responses.into_iter().map(|(_, response)| response).collect()
+    responses
+        .into_iter()
+        .map(|(_, response)| response)
+        .collect()
 }
 
 fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaState) {
@@ -88,9 +95,15 @@ fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaSta
 #[test]
 fn corrupt_record_is_reported_as_unreadable() {
     let (mut fixture, _) = with_corrupt_record();
-    assert_eq!(take_responses(&mut fixture), [(ReplicaState::Unreadable, true)]);
+    assert_eq!(
+        take_responses(&mut fixture),
+        [(ReplicaState::Unreadable, true)]
+    );
     let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
-    assert!(fixture.events.iter().any(is_reported), "an operator can see it");
+    assert!(
+        fixture.events.iter().any(is_reported),
+        "an operator can see it"
+    );
 }
 
 #[test]
@@ -100,7 +113,11 @@ fn corrupt_record_is_recovered_from_all_other_replicas() {
     assert_eq!(fetches.len(), 2);
     let record = fixture.record(&key, "kept");
     respond(&mut fixture, fetches[0], ReplicaState::Present(record));
-    assert_eq!(fixture.read_raw(&key), Some(CORRUPT_BYTES), "the other may have more");
+    assert_eq!(
+        fixture.read_raw(&key),
+        Some(CORRUPT_BYTES),
+        "the other may have more"
+    );
     respond(&mut fixture, fetches[1], ReplicaState::Absent);
     let recovered = fixture.stored(&key).expect("it is readable again");
     assert!(!recovered.suspect);
@@ -167,11 +184,7 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     assert!(fixture.node.components.rebalance.is_clean());
     let record = fixture.record(&key, "kept");
     for fetch in fetches {
-        respond(
-            &mut fixture,
-            fetch,
-            ReplicaState::Present(record.clone()),
-        );
+        respond(&mut fixture, fetch, ReplicaState::Present(record.clone()));
     }
     assert_eq!(fixture.read_raw(&key), None);
 }

@@ -24,12 +24,12 @@ use crate::{
     replica::{OpHandle, absence_proof::RangeTracker, merkle_hash::RecordHasher},
     runtime::{
         context::Cx,
-        scatter_gather::Gather,
-        governor::{TransferStep, SHARE_ALL},
+        governor::{SHARE_ALL, TransferStep},
         operation::Reply,
+        scatter_gather::Gather,
     },
     storage::{
-        ScanBounds, BucketId, Command, ScanResult, Table, IoId,
+        BucketId, Command, IoId, ScanBounds, ScanResult, Table,
         scan::{StoreRange, bucket_of},
     },
 };
@@ -204,13 +204,15 @@ impl PageFetcher {
                 .on_range_scanned(&window.watch, &window.keys, records);
             if window.may_send_hashes {
                 let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
-                window.local_records.extend(records.iter().map(|(key, record)| {
-                    (
-                        key.clone(),
-                        hasher.hash_without_vote(key, record),
-                        record.len(),
-                    )
-                }));
+                window
+                    .local_records
+                    .extend(records.iter().map(|(key, record)| {
+                        (
+                            key.clone(),
+                            hasher.hash_without_vote(key, record),
+                            record.len(),
+                        )
+                    }));
             }
         }
         self.request_page(cx);
@@ -222,7 +224,11 @@ impl PageFetcher {
         };
         window.keys.start = self.unfetched.start.clone();
         let kind = RangeKind::Transfer {
-            existing_hashes: window.local_records.iter().map(|(_, hash, _)| *hash).collect(),
+            existing_hashes: window
+                .local_records
+                .iter()
+                .map(|(_, hash, _)| *hash)
+                .collect(),
             skipped_placements: self.excluded.clone(),
             only_bucket: self.bucket,
             bytes_max: self.page_bytes,
@@ -267,7 +273,11 @@ impl PageFetcher {
         let compared = window
             .local_records
             .partition_point(|(key, ..)| covered.contains(key));
-        let compared_bytes: usize = window.local_records.drain(..compared).map(|(_, _, size)| size).sum();
+        let compared_bytes: usize = window
+            .local_records
+            .drain(..compared)
+            .map(|(_, _, size)| size)
+            .sum();
         // A source that has stopped has read a whole page, however little of it was wanted.
         let read_bytes = if page.last_key.is_some() {
             self.page_bytes
@@ -301,7 +311,11 @@ impl PageFetcher {
 
     fn resize_pages(&mut self, cx: &Cx<'_>, source_share: u32) {
         let round_trip = cx.cluster.gossip.round_trip(self.source);
-        let took = cx.now.mono.since(self.started_at).saturating_sub(round_trip);
+        let took = cx
+            .now
+            .mono
+            .since(self.started_at)
+            .saturating_sub(round_trip);
         let largest = cx.limits.transfer_page_bytes;
         self.page_bytes = if took < cx.limits.replica_timeout_max / 4 {
             let has_clients = source_share.min(cx.governor.background_share()) < SHARE_ALL;

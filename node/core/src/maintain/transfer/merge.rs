@@ -10,13 +10,15 @@ use litemap::LiteMap;
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::event::{Event, CoveragePoint},
+    effect::event::{CoveragePoint, Event},
     message::{
         range::{MissingRanges, Row},
         ring::StallCause,
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, JobResult, Job, Location, Merge, OpHandle, Rejection, absence_proof::RangeTracker},
+    replica::{
+        Caller, Job, JobResult, Location, Merge, OpHandle, Rejection, absence_proof::RangeTracker,
+    },
     runtime::context::Cx,
     storage::{RecordKey, format, gc_epochs::slot_of},
 };
@@ -109,7 +111,8 @@ impl PageMerger {
                 return MergeStatus::Complete;
             }
             if page.rows.len() > self.slice_keys {
-                cx.out.event(Event::Covered(CoveragePoint::PageMergedInParts));
+                cx.out
+                    .event(Event::Covered(CoveragePoint::PageMergedInParts));
             }
             self.accepted = 0;
             cx.batch_jobs(|cx| {

@@ -244,7 +244,7 @@ pub(crate) fn refill(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Change, Member, NodeUuid, Partitions, ChangePlan, StagedChanges};
+    use quorate_ring::{Change, ChangePlan, Member, NodeUuid, Partitions, StagedChanges};
 
     use super::*;
 
@@ -269,7 +269,9 @@ mod tests {
         for name in ["n2", "n3"] {
             staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
         }
-        let ring = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap().ring;
+        let ring = ChangePlan::new(&config, &staged, Placement::new(3))
+            .unwrap()
+            .ring;
         let moving = config.begin_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
             ring_change(&moving, NodeId::of_name("n1"), &[Placement::new(3)]).len(),

@@ -17,12 +17,12 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::plan::{TransferReason, Transfer};
+use super::plan::{Transfer, TransferReason};
 use crate::{
     cluster::Cluster,
     message::{range::MissingRanges, ring::TransferStall},
     runtime::progress_meter::ProgressMeter,
-    storage::{RecordKey, transfer_checkpoint::Checkpoint, scan::token_of},
+    storage::{RecordKey, scan::token_of, transfer_checkpoint::Checkpoint},
 };
 
 /// The transfers for one reason.
@@ -207,7 +207,8 @@ impl TransferPlan {
             }
         }
         self.lacks_checkpoint = self.tokens_done > 0;
-        self.meter = ProgressMeter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
+        self.meter =
+            ProgressMeter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
     }
 
     /// Takes over those cursors of a checkpoint that still hold.
@@ -228,7 +229,11 @@ impl TransferPlan {
                 self.advance(*number, (!cursor.is_empty()).then(|| cursor.clone()));
             }
         }
-        self.meter = ProgressMeter::new(cluster.now.mono, checkpoint.received_bytes, self.millionths_done());
+        self.meter = ProgressMeter::new(
+            cluster.now.mono,
+            checkpoint.received_bytes,
+            self.millionths_done(),
+        );
     }
 }
 

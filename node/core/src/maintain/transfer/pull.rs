@@ -18,19 +18,19 @@ use quorate_ring::Token;
 
 use super::{
     fetch::{PageFetcher, RETRY_DELAY},
-    merge::{MergeStatus, TransferPage, PageMerger},
-    plan::{TransferReason, Transfer},
+    merge::{MergeStatus, PageMerger, TransferPage},
+    plan::{Transfer, TransferReason},
 };
 use crate::{
     effect::{
-        event::{Event, CoveragePoint},
+        event::{CoveragePoint, Event},
         notice::{InternalEvent, Notice},
     },
-    message::{TrafficClass, Message, RpcId, gc::GcMessage, ring::StallCause},
+    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation::{Flow, Input, Operation, GcSlots, OpTags},
+        operation::{Flow, GcSlots, Input, OpTags, Operation},
     },
     storage::{RecordKey, scan::StoreRange},
 };
@@ -98,7 +98,8 @@ impl PullOp {
         });
         // The first pages of all transfers together are two full ones, because the link may be narrow.
         let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(pulls_max(cx));
-        let mut fetcher = PageFetcher::new(cx, handle, range, remaining.clone(), excluded, page_bytes);
+        let mut fetcher =
+            PageFetcher::new(cx, handle, range, remaining.clone(), excluded, page_bytes);
         fetcher.fetch(cx);
         Self {
             handle,
@@ -125,7 +126,9 @@ impl PullOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         self.store_pages(cx);
-        self.next_timeout = self.gc_epoch_retry_at.unwrap_or(now + cx.limits.timeout_max);
+        self.next_timeout = self
+            .gc_epoch_retry_at
+            .unwrap_or(now + cx.limits.timeout_max);
         let is_fetched = self.fetcher.is_complete();
         if self.pages.len() >= PAGES_MAX || is_fetched && !self.pages.is_empty() {
             return self.wait();
@@ -155,7 +158,10 @@ impl PullOp {
             page.gc_epochs
                 .retain(|slot, theirs| cx.replica.gc_epochs.of_slot(*slot) < *theirs);
             if !page.gc_epochs.is_empty() {
-                if self.gc_epoch_retry_at.is_none_or(|until| until <= cx.now.mono) {
+                if self
+                    .gc_epoch_retry_at
+                    .is_none_or(|until| until <= cx.now.mono)
+                {
                     self.gc_epoch_retry_at = Some(cx.now.mono + RETRY_DELAY);
                     adopt_gc_epochs(cx, page);
                 }

@@ -18,26 +18,26 @@ use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::JobProgress;
 
 use super::{
-    plan::{self, TransferReason, Transfer},
+    plan::{self, Transfer, TransferReason},
     progress::TransferPlan,
     pull::{PullOp, pulls_max},
 };
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{Event, CoveragePoint},
+        event::{CoveragePoint, Event},
         outbox::Continuation,
     },
     message::{
         range::MissingRanges,
-        ring::{TransferStall, StallCause},
+        ring::{StallCause, TransferStall},
     },
     replica::OpHandle,
     runtime::{
         context::Cx,
         operation::{Flow, Operations},
     },
-    storage::{transfer_checkpoint::Checkpoint, gap::Gap},
+    storage::{gap::Gap, transfer_checkpoint::Checkpoint},
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.
@@ -241,7 +241,8 @@ impl TransferQueue {
             self.checkpoint_at = now;
             store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
-                cx.out.event(Event::Covered(CoveragePoint::TransferCursorStored));
+                cx.out
+                    .event(Event::Covered(CoveragePoint::TransferCursorStored));
             }
         }
     }
@@ -261,7 +262,10 @@ impl TransferQueue {
 
     /// Returns what the sources of a plan have reported missing, from the time when all pages are stored
     /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
-    pub(crate) fn reported_gaps(&self, reason: TransferReason) -> Option<Vec<(Transfer, MissingRanges)>> {
+    pub(crate) fn reported_gaps(
+        &self,
+        reason: TransferReason,
+    ) -> Option<Vec<(Transfer, MissingRanges)>> {
         let plan = self.plans.get(&reason)?;
         let reports = plan
             .missing

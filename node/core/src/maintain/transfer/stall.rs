@@ -6,7 +6,7 @@ use quorate_wire::Limit;
 use super::{plan::TransferReason, queue::TransferQueue};
 use crate::{
     cluster::Cluster,
-    message::ring::{TransferStall, StallCause},
+    message::ring::{StallCause, TransferStall},
 };
 
 /// Returns the words that follow "waits for".

@@ -24,9 +24,9 @@ use crate::{
     storage::{
         Command, RecordKey, Table, Write, format,
         gap::Gap,
+        merkle_format::{self, TreeRow},
         ring::META_CHECKPOINT_KEY,
         scan::StoreRange,
-        merkle_format::{self, TreeRow},
     },
 };
 
@@ -50,7 +50,13 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
         &key,
         record(
             &key,
-            put(None, &mut dot_allocator(writer), writer.into(), &[], Some(value)),
+            put(
+                None,
+                &mut dot_allocator(writer),
+                writer.into(),
+                &[],
+                Some(value),
+            ),
         ),
     )
 }
@@ -218,7 +224,10 @@ fn transfer_pauses_when_source_grants_low_share() {
         let row = row_by_writer(&fixture, 2, SOURCE_WRITER, "theirs");
         let mut page = fixture.current_transfer_page(vec![row.clone()]);
         page.last_key = Some(row.key);
-        if let Some(PageExtra::Transfer { time_share: share, .. }) = &mut page.extra {
+        if let Some(PageExtra::Transfer {
+            time_share: share, ..
+        }) = &mut page.extra
+        {
             *share = granted;
         }
         fixture.send_page(&pull, Ok(page));
@@ -238,7 +247,10 @@ fn source_under_client_load_grants_reduced_share() {
     let extra = fixture.own_page(&pull.request).unwrap().extra;
     assert!(matches!(
         extra,
-        Some(PageExtra::Transfer { time_share: ..=500, .. })
+        Some(PageExtra::Transfer {
+            time_share: ..=500,
+            ..
+        })
     ));
 }
 

@@ -8,7 +8,7 @@ use super::samples::{record_key, samples};
 use crate::{
     message::{
         Message, RpcId,
-        batch::{MESSAGES_MAX, FramePacker, append, decode_frame},
+        batch::{FramePacker, MESSAGES_MAX, append, decode_frame},
         wire::parse_single_frame,
     },
     model::gc_epoch::GcEpoch,

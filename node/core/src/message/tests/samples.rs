@@ -5,7 +5,7 @@ mod anti_entropy;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_gossip::{MessageKind, Message as Gossip, MemberState, MemberUpdate};
+use quorate_gossip::{MemberState, MemberUpdate, Message as Gossip, MessageKind};
 use quorate_ring::{NodeId, NodeUuid, Placement, RingEpoch};
 use quorate_wire::{
     CompactionStatus, Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest,
@@ -42,8 +42,8 @@ use crate::{
             Incarnations,
             incarnation_table::{Announcement, DirectoryVerdict, KnownIncarnation},
         },
-        scan::{ScanOrder, StoreRange},
         merkle_trie::Prefix,
+        scan::{ScanOrder, StoreRange},
     },
 };
 
@@ -486,7 +486,11 @@ fn announcements() -> Vec<Message> {
         nonce: 8,
         cloned: true,
     };
-    let announce = |abandoned_uuid, peer_incarnations| Message::Announce { announcement, abandoned_uuid, peer_incarnations };
+    let announce = |abandoned_uuid, peer_incarnations| Message::Announce {
+        announcement,
+        abandoned_uuid,
+        peer_incarnations,
+    };
     vec![
         announce(None, Vec::new()),
         announce(Some(NodeUuid::new(1)), vec![known]),

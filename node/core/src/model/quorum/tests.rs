@@ -140,7 +140,10 @@ proptest! {
 #[test]
 fn fallbacks_count_towards_w_but_not_pw() {
     let two = nodes(0b110);
-    for usable_fallbacks in [SloppyFallbacks::Replacing(&two), SloppyFallbacks::Spare(&two)] {
+    for usable_fallbacks in [
+        SloppyFallbacks::Replacing(&two),
+        SloppyFallbacks::Spare(&two),
+    ] {
         let short = |threshold| {
             let quorum = quorum(threshold, 0b111, 0);
             let shortfall = quorum.shortfall(in_set(0b001), usable_fallbacks);

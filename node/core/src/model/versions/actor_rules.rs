@@ -97,7 +97,10 @@ mod tests {
     fn restart_retires_only_actors_of_earlier_processes() {
         assert!(!predates_restart((7, 3), 7));
         assert!(predates_restart((6, 3), 7));
-        assert!(!predates_restart((0, 0), 7), "no epoch at all is rule 2's business");
+        assert!(
+            !predates_restart((0, 0), 7),
+            "no epoch at all is rule 2's business"
+        );
     }
 
     #[test]

@@ -229,7 +229,10 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
         .transpose()?;
     let (timestamp, counter) = match reader.remaining() {
         0 => (None, None),
-        8 => (Some(HlcTimestamp::new(u64::from_le_bytes(reader.array()?))), None),
+        8 => (
+            Some(HlcTimestamp::new(u64::from_le_bytes(reader.array()?))),
+            None,
+        ),
         _ => (None, Some(Box::new(read_counter(&mut reader, &vector)?))),
     };
     reader.expect_end()?;
@@ -243,7 +246,10 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     })
 }
 
-fn read_counter(reader: &mut Reader<'_>, vector: &VersionVector) -> Result<CounterContext, Malformed> {
+fn read_counter(
+    reader: &mut Reader<'_>,
+    vector: &VersionVector,
+) -> Result<CounterContext, Malformed> {
     let mut round = || {
         let epoch = u64::from_le_bytes(reader.array()?);
         let number = u64::from_le_bytes(reader.array()?);

@@ -70,7 +70,10 @@ impl OpHash {
     #[cfg(test)]
     pub(crate) const fn new(number: u64) -> Self {
         let position = number.rotate_left(u16::BITS);
-        Self { writer_and_seq: position, id_hash: 0 }
+        Self {
+            writer_and_seq: position,
+            id_hash: 0,
+        }
     }
 
     /// Decodes what [`to_bytes`](Self::to_bytes) returned.
@@ -112,7 +115,9 @@ impl OpId {
         let credible = applied_ms.saturating_sub(DAY_MS)..=applied_ms;
         match OpIdParts::of(self.id) {
             OpIdParts::Sequenced { date_ms, .. } if credible.contains(&date_ms) => date_ms,
-            OpIdParts::Sequenced { .. } | OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => applied_ms,
+            OpIdParts::Sequenced { .. } | OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => {
+                applied_ms
+            }
         }
     }
 
@@ -135,7 +140,10 @@ impl OpId {
             OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => (whole >> 64) as u64,
         };
         let check = whole as u32;
-        OpHash { writer_and_seq: position, id_hash: check }
+        OpHash {
+            writer_and_seq: position,
+            id_hash: check,
+        }
     }
 }
 

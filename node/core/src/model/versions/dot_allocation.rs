@@ -11,10 +11,10 @@ use quorate_ring::NodeUuid;
 use quorate_wire::ContentType;
 
 use super::{
+    actor_rules::{self, NewActorRule},
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
     retry::RetryStatus,
-    actor_rules::{self, NewActorRule},
     timestamp::HlcTimestamp,
     version_set::{EqualDotsDiffer, Sibling, VersionSet},
     version_vector::VersionVector,
@@ -131,7 +131,8 @@ impl DotAllocator {
         &mut self,
         vector: Option<&VersionVector>,
     ) -> Result<(Actor, Option<NewActorRule>), LeaseExhausted> {
-        let rule = actor_rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
+        let rule =
+            actor_rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
             None => self.dot_of_new_actor()?,

@@ -30,7 +30,8 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, RecordCompaction, WriteEffect, PreReadRule, Protocol, RetryHandling, TtlStart, bucket_error,
+    BucketRules, PreReadRule, Protocol, RecordCompaction, RetryHandling, TtlStart, WriteEffect,
+    bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
@@ -105,7 +106,10 @@ impl VersionSet {
     pub const fn timestamp(&self) -> Option<HlcTimestamp> {
         match self.mode {
             ModeState::Siblings | ModeState::Counter(_) | ModeState::Document(_) => None,
-            ModeState::Lww { timestamp } | ModeState::Strong { round: timestamp, .. } => Some(timestamp),
+            ModeState::Lww { timestamp }
+            | ModeState::Strong {
+                round: timestamp, ..
+            } => Some(timestamp),
         }
     }
 

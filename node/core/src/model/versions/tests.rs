@@ -1,17 +1,17 @@
 //! Tests of versions: examples, laws, comparisons with models, and client contexts.
 
-mod write_checks;
 mod codec;
 mod contexts;
-mod tombstone_pruning;
 mod deltas;
 mod digest;
+mod epoch_leases;
 mod examples;
 mod expiry;
-mod merge_properties;
-mod epoch_leases;
 mod lww;
+mod merge_properties;
 mod reference_model;
+pub(crate) mod sample;
 mod sets_and_renewals;
 mod supported_updates;
-pub(crate) mod sample;
+mod tombstone_pruning;
+mod write_checks;

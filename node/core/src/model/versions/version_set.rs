@@ -154,9 +154,9 @@ impl VersionSet {
         recent: RecentOps,
     ) -> Option<Self> {
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
-        let covered = siblings
-            .iter()
-            .all(|(dot, live)| dot.n > 0 && vector.covers(*dot) && !recent.contains(live.op.hash()));
+        let covered = siblings.iter().all(|(dot, live)| {
+            dot.n > 0 && vector.covers(*dot) && !recent.contains(live.op.hash())
+        });
         let version_set = Self {
             siblings,
             vector,
@@ -305,8 +305,7 @@ impl VersionSet {
             && self
                 .live_values(now_ms)
                 .any(|(_, live)| live.renewed_at_ms > 0);
-        let is_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed
-        {
+        let is_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed {
             hash == context.values_hash
         } else {
             (hash == 0) == (context.values_hash == 0)

@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
     effect::{api::Output, event::Event, outbox::Continuation},
-    message::{TrafficClass, RpcId},
+    message::{RpcId, TrafficClass},
     runtime::context::Cx,
     storage::{Command, Table},
 };

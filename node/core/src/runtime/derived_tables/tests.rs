@@ -67,13 +67,22 @@ impl DerivedTable for ToyTable {
         Some(delete(COMPLETE_MARKER))
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, _busy: Duration) -> MaintenanceStep {
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        _busy: Duration,
+    ) -> MaintenanceStep {
         let scan_one =
             |table, from, end| MaintenanceStep::Scan(table, ScanBounds::new(from, end, 1, 1_000));
         match trigger {
             Trigger::Due | Trigger::Written => match &self.rebuild {
                 _ if !cx.cluster.gaps.is_empty() => MaintenanceStep::Wait(BACKOFF),
-                Rebuild::Clearing => scan_one(Table::Meta, ROW_PREFIX.into(), prefix_upper_bound(ROW_PREFIX)),
+                Rebuild::Clearing => scan_one(
+                    Table::Meta,
+                    ROW_PREFIX.into(),
+                    prefix_upper_bound(ROW_PREFIX),
+                ),
                 Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
                 Rebuild::Done => MaintenanceStep::Idle,
             },
@@ -87,7 +96,10 @@ impl DerivedTable for ToyTable {
                         },
                         vec![put_row(key)],
                     ),
-                    (_, None) => (Rebuild::Done, vec![Write::meta(COMPLETE_MARKER, Bytes::new())]),
+                    (_, None) => (
+                        Rebuild::Done,
+                        vec![Write::meta(COMPLETE_MARKER, Bytes::new())],
+                    ),
                 };
                 self.rebuild = rebuild;
                 MaintenanceStep::Write(batch)
@@ -124,7 +136,9 @@ fn put(fixture: &mut Fixture, key: &str) {
 fn checked_row_count(fixture: &Fixture) -> Option<usize> {
     let meta = fixture.table(Table::Meta);
     meta.iter().find(|(key, _)| key == COMPLETE_MARKER)?;
-    let rows = meta.iter().filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
+    let rows = meta
+        .iter()
+        .filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
     let records = fixture.table(Table::Objects);
     assert!(rows.eq(records.iter().map(|(key, _)| key)));
     Some(records.len())

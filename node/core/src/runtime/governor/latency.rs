@@ -125,8 +125,10 @@ impl RequestLatency {
                 .count_at_least(self.slow_threshold_us(network_us)),
         );
         let count = u64::from(self.window.total);
-        self.recent_total = self.recent_total * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + count * DECAY_WINDOWS;
-        self.recent_slow = self.recent_slow * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + slow * DECAY_WINDOWS;
+        self.recent_total =
+            self.recent_total * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + count * DECAY_WINDOWS;
+        self.recent_slow =
+            self.recent_slow * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + slow * DECAY_WINDOWS;
         self.last_window_slow = count < slow * REQUESTS_PER_SLOW;
         if paused && count > 0 {
             self.while_paused.add_all(&self.window);
@@ -155,7 +157,8 @@ impl RequestLatency {
 
     /// True if too many recent requests were slow.
     pub(super) const fn is_slow(&self) -> bool {
-        self.recent_slow > self.recent_total / REQUESTS_PER_SLOW + OUTLIERS_TOLERATED * DECAY_WINDOWS
+        self.recent_slow
+            > self.recent_total / REQUESTS_PER_SLOW + OUTLIERS_TOLERATED * DECAY_WINDOWS
     }
 
     /// True if too many requests were slow, both recently and in the last measurement window.
@@ -179,7 +182,8 @@ fn histogram_bucket(us: u64) -> usize {
     let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
         return 0;
     };
-    let part = (us >> octave) / (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64) - BUCKETS_PER_OCTAVE as u64;
+    let part =
+        (us >> octave) / (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64) - BUCKETS_PER_OCTAVE as u64;
     let bucket = BUCKETS_PER_OCTAVE as u64 * u64::from(octave) + part + 1;
     usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
 }

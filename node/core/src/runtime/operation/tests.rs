@@ -59,7 +59,10 @@ fn one_operation() -> (SharedState, Operations) {
 fn inputs_at(shared: &mut SharedState, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
     operations.wake_due(&mut shared.cx());
-    operations.get::<CountingOp>(HANDLE).expect("it runs").inputs
+    operations
+        .get::<CountingOp>(HANDLE)
+        .expect("it runs")
+        .inputs
 }
 
 #[test]
@@ -83,13 +86,22 @@ fn gc_epoch_and_cancel_reach_only_affected_operations() {
     let mut shared = shared(3);
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
-    for (number, slots) in (0..).zip([GcSlots::None, GcSlots::One(1), GcSlots::One(2), GcSlots::All]) {
+    for (number, slots) in (0..).zip([
+        GcSlots::None,
+        GcSlots::One(1),
+        GcSlots::One(2),
+        GcSlots::All,
+    ]) {
         cx.spawn(OpHandle(number), counter(number, slots));
     }
     operations.on_gc_epoch_raised(cx, 2);
     operations.cancel(cx, &[RequestId(3)].into());
-    let inputs =
-        [0, 1, 2, 3].map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs);
+    let inputs = [0, 1, 2, 3].map(|number| {
+        operations
+            .get::<CountingOp>(OpHandle(number))
+            .unwrap()
+            .inputs
+    });
     assert_eq!(inputs, [0, 0, 1, 2]);
 }
 
@@ -103,7 +115,12 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
     }
     let inputs = |operations: &mut Operations| -> usize {
         (0..count)
-            .map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs as usize)
+            .map(|number| {
+                operations
+                    .get::<CountingOp>(OpHandle(number))
+                    .unwrap()
+                    .inputs as usize
+            })
             .sum()
     };
     operations.on_config_changed(&mut shared.cx());

@@ -20,7 +20,7 @@ use crate::{
             tests::sample::{dot_allocator, put},
         },
     },
-    node::fixture::{node, record_key, sent_messages, stable_config, shared},
+    node::fixture::{node, record_key, sent_messages, shared, stable_config},
     replica::OpHandle,
     runtime::context::SharedState,
     storage::{
@@ -32,7 +32,13 @@ use crate::{
 
 /// Returns a key's state with one version, which the replica with the number `by` has coordinated.
 fn version(by: u8) -> VersionSet {
-    put(None, &mut dot_allocator(by), u128::from(by), &[], Some("value"))
+    put(
+        None,
+        &mut dot_allocator(by),
+        u128::from(by),
+        &[],
+        Some("value"),
+    )
 }
 
 /// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
@@ -102,7 +108,10 @@ fn identical_read_repairs_share_one_message() {
     let sent = sent_repairs(&mut shared);
     assert_eq!(sent.len(), 1);
     assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
-    assert_eq!(notified_readers(&mut shared), [(1, true), (2, true), (3, true)]);
+    assert_eq!(
+        notified_readers(&mut shared),
+        [(1, true), (2, true), (3, true)]
+    );
 }
 
 #[test]
@@ -113,7 +122,11 @@ fn superseding_read_repair_includes_earlier_versions() {
     let sent = sent_repairs(&mut shared);
     assert_eq!((sent[0].1, sent[1].1), (1, 2));
     assert!(!respond(&mut shared, sent[0].0, &WriteAck::Durable));
-    assert_eq!(notified_readers(&mut shared), [], "the second version may be missing");
+    assert_eq!(
+        notified_readers(&mut shared),
+        [],
+        "the second version may be missing"
+    );
     assert!(respond(&mut shared, sent[1].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(1, true), (2, true)]);
 }

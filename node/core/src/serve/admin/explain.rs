@@ -14,8 +14,8 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
+        scatter_gather::Gather,
     },
     serve::to_full_version,
     storage::{
@@ -122,7 +122,11 @@ impl Operation for ExplainOp {
                 self.hints.record_reply(cx, reply);
             }
             Input::Reply(reply) => self.records.record_reply(cx, reply),
-            Input::Notice(_) | Input::Timeout | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
+            Input::Notice(_)
+            | Input::Timeout
+            | Input::Cancel
+            | Input::ConfigChanged
+            | Input::GcEpochRaised => {}
         }
         let expects_more = !self.records.is_complete()
             || self.hints.pending().any(|node| cx.cluster.reaches(node));

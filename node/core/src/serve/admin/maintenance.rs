@@ -23,15 +23,15 @@ use crate::{
         anti_entropy::AskRoots,
         call::{AskTop, Call, CountHints},
         maintenance::{
-            AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain, LOST_RANGES_MAX,
-            QUARANTINE_ITEMS_MAX,
+            AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain,
+            LOST_RANGES_MAX, QUARANTINE_ITEMS_MAX,
         },
     },
     model::format_gate::GAP_REPORTS,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         poll_nodes::poll_nodes,
+        scatter_gather::Gather,
     },
     serve::{admin::status, validate::invalid},
 };
@@ -50,7 +50,14 @@ pub(crate) fn begin(
         MaintenanceRequest::Hints => {
             // Nodes that have left the ring may still hold hints.
             let nodes = status::admitted_members(cx.cluster);
-            poll_nodes(cx, origin, nodes, &CountHints, short_deadline, hints::report);
+            poll_nodes(
+                cx,
+                origin,
+                nodes,
+                &CountHints,
+                short_deadline,
+                hints::report,
+            );
         }
         MaintenanceRequest::Scrub { start } => {
             let call = AskScrub { begin: start };
@@ -69,9 +76,14 @@ pub(crate) fn begin(
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
             let call = AskRoots { compare: start };
-            poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, responses| {
-                repair_status::report(cx, responses, placement)
-            });
+            poll_nodes(
+                cx,
+                origin,
+                ring,
+                &call,
+                short_deadline,
+                move |cx, responses| repair_status::report(cx, responses, placement),
+            );
         }
         MaintenanceRequest::Quarantine { node, after } => {
             let node = find_node_by_name(cx, &node)?;
@@ -92,7 +104,9 @@ pub(crate) fn begin(
                 Some(MaintenanceReply::Discard(*count))
             });
         }
-        MaintenanceRequest::TransferShare { percent } => transfer_share::begin(cx, origin, percent, short_deadline)?,
+        MaintenanceRequest::TransferShare { percent } => {
+            transfer_share::begin(cx, origin, percent, short_deadline)?
+        }
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
             call_node(cx, origin, node, &Drain { on }, short_deadline, |_, ()| {
@@ -105,7 +119,14 @@ pub(crate) fn begin(
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
-            poll_nodes(cx, origin, nodes, &AskTop, short_deadline, activity::report_top);
+            poll_nodes(
+                cx,
+                origin,
+                nodes,
+                &AskTop,
+                short_deadline,
+                activity::report_top,
+            );
         }
         MaintenanceRequest::Slow { limit } => {
             if !(1..=SLOW_REQUESTS_MAX).contains(&limit) {
@@ -115,9 +136,14 @@ pub(crate) fn begin(
             }
             let nodes = status::admitted_members(cx.cluster);
             let call = AskSlow { limit };
-            poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, responses| {
-                activity::report_slow(cx, responses, limit)
-            });
+            poll_nodes(
+                cx,
+                origin,
+                nodes,
+                &call,
+                short_deadline,
+                move |cx, responses| activity::report_slow(cx, responses, limit),
+            );
         }
     }
     Ok(())
@@ -176,7 +202,10 @@ fn call_node<C: Call + Clone>(
     report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
 ) {
     poll_nodes(cx, origin, [node], call, deadline, move |cx, responses| {
-        let Some(reply) = responses.response(node).and_then(|response| report(cx, response)) else {
+        let Some(reply) = responses
+            .response(node)
+            .and_then(|response| report(cx, response))
+        else {
             let message = format!("{} is not responding; try again", cx.cluster.name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };

@@ -10,8 +10,8 @@ use crate::{
     message::call::AskStatus,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         poll_nodes::poll_nodes,
+        scatter_gather::Gather,
     },
 };
 
@@ -19,7 +19,9 @@ use crate::{
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     let mut members = admitted_members(cx.cluster);
     let former = recently_departed(cx.cluster).map(|member| member.id);
-    members.extend(former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.reaches(*node)));
+    members.extend(
+        former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.reaches(*node)),
+    );
     let deadline = cx.now.mono + cx.limits.status_wait;
     poll_nodes(cx, origin, members, &AskStatus, deadline, report);
 }
@@ -38,7 +40,10 @@ fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
         let is_unadmitted = cx.cluster.is_unadmitted(member.id);
         row.applicant = is_unadmitted && cx.cluster.is_pending(&member.name);
         let state = if !is_unadmitted {
-            cx.cluster.gossip.state(member.id).unwrap_or(MemberState::Up)
+            cx.cluster
+                .gossip
+                .state(member.id)
+                .unwrap_or(MemberState::Up)
         } else if cx.cluster.recently_asked_to_join(member.id) {
             MemberState::Up
         } else {
@@ -147,7 +152,9 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
 /// The members that can be asked: all but the barred ones.
 pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
-    members.filter(|node| !cluster.is_unadmitted(*node)).collect()
+    members
+        .filter(|node| !cluster.is_unadmitted(*node))
+        .collect()
 }
 
 /// True if the node has left the ring in an orderly way.
@@ -164,7 +171,9 @@ fn live_node_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
         (true, true) => NodeState::Up,
         (true, false) => NodeState::Leaving,
         // The node is no longer in the ring that serves reads, but still has data to hand over.
-        (false, false) if cx.cluster.second_ring.as_deref().is_some_and(is_in) => NodeState::Leaving,
+        (false, false) if cx.cluster.second_ring.as_deref().is_some_and(is_in) => {
+            NodeState::Leaving
+        }
         (false, false) if has_left(cx.cluster, node) => NodeState::Leaving,
         (false, _) => NodeState::Joining,
     }

@@ -32,7 +32,11 @@ use crate::{
 fn fetch_count(fixture: &mut Fixture) -> usize {
     let fetches = fixture.take_sent(|message| match message {
         Message::Fetch {
-            request: Fetch { digest_threshold: full_max, .. },
+            request:
+                Fetch {
+                    digest_threshold: full_max,
+                    ..
+                },
             ..
         } if *full_max != Some(0) => Some(()),
         _ => None,
@@ -41,7 +45,8 @@ fn fetch_count(fixture: &mut Fixture) -> usize {
 }
 
 fn forward_count(fixture: &mut Fixture) -> usize {
-    let forwards = fixture.take_sent(|message| matches!(message, Message::Forward(_)).then_some(()));
+    let forwards =
+        fixture.take_sent(|message| matches!(message, Message::Forward(_)).then_some(()));
     forwards.len()
 }
 
@@ -138,7 +143,10 @@ fn late_write_reads_replicas_before_applying() {
     assert_eq!(fixture.take_replicates().len(), 2);
     fixture.put(&key, |write| write.issued_ms = now - 1_000);
     assert_eq!(fetch_count(&mut fixture), 1, "this node is the other one");
-    assert!(fixture.take_replicates().is_empty(), "no version is created yet");
+    assert!(
+        fixture.take_replicates().is_empty(),
+        "no version is created yet"
+    );
 }
 
 #[test]
@@ -184,9 +192,15 @@ fn low_disk_forwards_puts_but_coordinates_deletes() {
         ..HostStatus::default()
     });
     fixture.put(&key, |_| {});
-    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (1, 0));
+    assert_eq!(
+        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (1, 0)
+    );
     fixture.delete(&key, None);
-    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (0, 2));
+    assert_eq!(
+        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (0, 2)
+    );
 }
 
 #[test]
@@ -214,7 +228,11 @@ fn drained_node_serves_peers_but_rejects_clients() {
     let get = fixture.get(&key, 1);
     assert_eq!(fixture.error_code(get), "overloaded");
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(fixture.take_replicates().len(), 2, "it coordinates for another node");
+    assert_eq!(
+        fixture.take_replicates().len(),
+        2,
+        "it coordinates for another node"
+    );
     let status = fixture.request(Request::Ring);
     assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
 }
@@ -233,8 +251,15 @@ fn non_replica_rejects_forwarded_write() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(stale_epoch_count(&mut fixture), 1, "the two nodes have different rings");
-    assert_eq!((forward_count(&mut fixture), fixture.take_replicates().len()), (0, 0));
+    assert_eq!(
+        stale_epoch_count(&mut fixture),
+        1,
+        "the two nodes have different rings"
+    );
+    assert_eq!(
+        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -249,7 +274,13 @@ fn forwarded_write_with_stale_gc_epoch_is_rejected() {
         .gc_epochs
         .raise(slot, GcEpoch::new(5));
     forward_to_replica(&mut fixture, &key, GcEpoch::new(4));
-    assert_eq!((stale_epoch_count(&mut fixture), fixture.take_replicates().len()), (1, 0));
+    assert_eq!(
+        (
+            stale_epoch_count(&mut fixture),
+            fixture.take_replicates().len()
+        ),
+        (1, 0)
+    );
     let sent_epochs = fixture.take_sent(|message| match message {
         Message::Gc {
             body: GcMessage::StaleGcEpoch { gc_epoch, .. },

@@ -82,7 +82,8 @@ impl ChangedKeys {
         let mut changed = Self::default();
         for at in 0..queues.iter().map(Vec::len).max().unwrap_or(0) {
             let next = queues.iter().filter_map(|queue| queue.get(at));
-            for (node, LoggedChange(key, _)) in next.filter(|(_, name)| !delivered.contains(&name.1))
+            for (node, LoggedChange(key, _)) in
+                next.filter(|(_, name)| !delivered.contains(&name.1))
             {
                 changed.add(*node, key);
             }
@@ -91,10 +92,7 @@ impl ChangedKeys {
     }
 
     fn add(&mut self, node: NodeId, key: &RecordKey) {
-        let at = *self
-            .positions
-            .entry(key.clone())
-            .or_insert(self.keys.len());
+        let at = *self.positions.entry(key.clone()).or_insert(self.keys.len());
         if at == self.keys.len() {
             self.keys.push(ChangedKey {
                 key: key.clone(),

@@ -320,5 +320,8 @@ impl FeedCursor {
 /// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
 fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
-    cluster.config.retired_directories(cluster.serving_site(&bucket.info)) + half.votes_needed() as u64
+    cluster
+        .config
+        .retired_directories(cluster.serving_site(&bucket.info))
+        + half.votes_needed() as u64
 }

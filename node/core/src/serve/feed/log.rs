@@ -17,8 +17,8 @@ use crate::{
         derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
     },
     storage::{
-        ScanBounds, BucketId, Table, Write,
-        feed::{self, TrimPositions, LogEntry, LogPosition, state_digest},
+        BucketId, ScanBounds, Table, Write,
+        feed::{self, LogEntry, LogPosition, TrimPositions, state_digest},
         gap::RecordLoss,
     },
 };
@@ -147,7 +147,12 @@ impl DerivedTable for FeedLogs {
         })
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        busy: Duration,
+    ) -> MaintenanceStep {
         let pause = MaintenanceStep::Wait(TRIM_INTERVAL.saturating_sub(busy));
         match (trigger, self.work.take()) {
             (Trigger::Due, _) => self.next_step(cx),
@@ -201,7 +206,10 @@ impl DerivedTable for FeedLogs {
 impl FeedLogs {
     /// `floors` are those on disk, if this node has ever trimmed a log.
     pub(crate) fn new(cluster: &Cluster, starts: u64, floors: Option<&Bytes>) -> Self {
-        let floors = floors.map_or_else(|| Some(TrimPositions::new()), |value| feed::parse_trim_positions(value));
+        let floors = floors.map_or_else(
+            || Some(TrimPositions::new()),
+            |value| feed::parse_trim_positions(value),
+        );
         let mut logs = Self {
             retention_ms: local_feed_retentions(cluster),
             head: LogPosition(starts, 0),
@@ -223,7 +231,8 @@ impl FeedLogs {
     /// Returns the position up to which all entries can be read. `None` if the bucket has no feed, or while a
     /// write without an entry is in progress.
     pub(crate) fn head(&self, bucket: BucketId) -> Option<LogPosition> {
-        (self.retention_ms.contains_key(&bucket) && self.last_unlogged <= self.head).then_some(self.head)
+        (self.retention_ms.contains_key(&bucket) && self.last_unlogged <= self.head)
+            .then_some(self.head)
     }
 
     /// False if a log certainly has no entry after this position.
@@ -311,7 +320,10 @@ impl FeedLogs {
 
     fn scan(&mut self, from: Bytes, end: Bytes, work: LogWork) -> MaintenanceStep {
         self.work = Some(work);
-        MaintenanceStep::Scan(Table::Feed, ScanBounds::new(from, end, PAGE_ITEMS, PAGE_BYTES))
+        MaintenanceStep::Scan(
+            Table::Feed,
+            ScanBounds::new(from, end, PAGE_ITEMS, PAGE_BYTES),
+        )
     }
 
     /// Stores the floors together with `writes`.

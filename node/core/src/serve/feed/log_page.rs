@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn log_scan_overtaken_by_trim_is_rejected() {
         let bucket = BucketId(1);
-        let Write::Put { value, .. } = store_trim_positions(&[(bucket, LogPosition(1, 5))].into()) else {
+        let Write::Put { value, .. } = store_trim_positions(&[(bucket, LogPosition(1, 5))].into())
+        else {
             panic!("floors are stored");
         };
         let logs = FeedLogs::new(&shared(3).cluster, 2, Some(&value));

@@ -11,13 +11,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{
-    ErrorBody, ErrorCode, FeedReply, FeedRequest, QueryItem, Limit, Response,
+    ErrorBody, ErrorCode, FeedReply, FeedRequest, Limit, QueryItem, Response,
     feed::{DIGESTS_MAX, WAIT_MS_MAX},
 };
 
 use super::{
+    changed_keys::{ChangedKeys, MemberChanges},
     cursor::{FeedCursor, FeedStage, LogCursor, resync_error},
-    changed_keys::{MemberChanges, ChangedKeys},
     watchers::is_notification,
 };
 use crate::{
@@ -31,9 +31,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{Flow, Input, Operation, Reply, OpTags},
+        operation::{Flow, Input, OpTags, Operation, Reply},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{KEYS_PAGE_MAX, get, validate::invalid},
     storage::scan::StoreRange,
@@ -106,7 +106,10 @@ pub(super) fn acquire_permit(
     deadline: Instant,
 ) -> Result<(), Instant> {
     let now = cx.now.mono;
-    if cx.wake_permits.acquire(handle, now, cx.limits.waiter_reads_max) {
+    if cx
+        .wake_permits
+        .acquire(handle, now, cx.limits.waiter_reads_max)
+    {
         return Ok(());
     }
     Err(now + deadline.since(now) / 2)
@@ -184,7 +187,9 @@ impl FeedOp {
         let interest = self.cursor.interest;
         let [first, last] =
             [interest.first, interest.last].map(|token| ring.partitions().of(Token::new(token)).0);
-        self.quorums = cx.majorities.for_partitions(cx.cluster, &self.bucket, first, last);
+        self.quorums = cx
+            .majorities
+            .for_partitions(cx.cluster, &self.bucket, first, last);
         self.begin_round(cx);
         Ok(())
     }
@@ -238,7 +243,10 @@ impl FeedOp {
                     starts_watch: watches,
                 });
                 let unlisted = |start| StoreRange::through_token(start, interest.last);
-                let keys = log.snapshot_key.clone().map_or_else(StoreRange::empty, unlisted);
+                let keys = log
+                    .snapshot_key
+                    .clone()
+                    .map_or_else(StoreRange::empty, unlisted);
                 self.members
                     .call(cx, log.node, ReadRange::new(kind, keys, limit));
             }
@@ -334,7 +342,8 @@ impl FeedOp {
         else {
             return self.wait();
         };
-        let deadline = cx.now.mono + (self.deadline.since(cx.now.mono) / 10 * 9).min(PHASE_TIMEOUT * 2);
+        let deadline =
+            cx.now.mono + (self.deadline.since(cx.now.mono) / 10 * 9).min(PHASE_TIMEOUT * 2);
         while let Some(changed) = self.changed.keys.get(*started)
             && *in_flight < READS_MAX.min(self.request.limit as usize - self.page.changes.len())
             && self.page_bytes < PAGE_BYTES
@@ -461,7 +470,9 @@ impl FeedOp {
 
     fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
-        if matches!(self.phase, FeedPhase::Paused(_)) && self.page.current && cx.now.mono < self.wait_until
+        if matches!(self.phase, FeedPhase::Paused(_))
+            && self.page.current
+            && cx.now.mono < self.wait_until
         {
             self.begin_round(cx);
         }

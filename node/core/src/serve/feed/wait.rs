@@ -18,7 +18,8 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase, RingEpoch};
 use quorate_wire::{
-    ErrorBody, ErrorCode, QueryReply, QueryRange, Response, QuerySource, Version, WaitRequest, WatchedRead,
+    ErrorBody, ErrorCode, QueryRange, QueryReply, QuerySource, Response, Version, WaitRequest,
+    WatchedRead,
 };
 
 use super::{
@@ -28,7 +29,7 @@ use super::{
 use crate::{
     cluster::buckets::Bucket,
     effect::notice::Notice,
-    message::feed::{WatchScope, NamePrefix, WatchRequest},
+    message::feed::{NamePrefix, WatchRequest, WatchScope},
     model::{
         quorum::Threshold,
         versions::{BadContext, Context, HlcTimestamp},
@@ -36,8 +37,8 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
+        operation::{Flow, Input, OpTags, Operation, Reply, cancelled_error},
         scatter_gather::Gather,
-        operation::{Flow, Input, Operation, Reply, OpTags, cancelled_error},
     },
     serve::{
         get,
@@ -144,7 +145,8 @@ impl WaitOp {
         };
         let cluster = cx.cluster;
         let is_foreign = |sealed| {
-            cluster.context_key.open(cluster.id, &record_key, sealed) == Err(BadContext::NotAuthentic)
+            cluster.context_key.open(cluster.id, &record_key, sealed)
+                == Err(BadContext::NotAuthentic)
         };
         let known = match unless {
             // An error would stop the caller for good. It gets the present state, and a good context.
@@ -212,14 +214,21 @@ impl WaitOp {
     /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
     fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         let now = cx.now.mono;
-        if cx.cluster.drained_since.or(cx.cluster.stopping_since).is_some() || self.is_in_minority(cx) {
+        if cx
+            .cluster
+            .drained_since
+            .or(cx.cluster.stopping_since)
+            .is_some()
+            || self.is_in_minority(cx)
+        {
             self.wait_until = now;
             return self.sleep_until(cx, now);
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
         // No notification comes for a change in another site, or for a step of the clock towards an expiry.
-        let is_remote = matches!(&self.watched, WatchedRead::Key { get, .. } if get.sites.is_some());
+        let is_remote =
+            matches!(&self.watched, WatchedRead::Key { get, .. } if get.sites.is_some());
         if !is_watched || is_remote || wake < self.wait_until {
             return self.sleep_until(cx, now);
         }
@@ -326,7 +335,9 @@ impl WaitOp {
         cx: &Cx<'_>,
         response: &'a Response,
     ) -> Option<Vec<&'a Version>> {
-        if let (Response::Query(page), WatchedRead::Items { unless, .. }) = (response, &self.watched) {
+        if let (Response::Query(page), WatchedRead::Items { unless, .. }) =
+            (response, &self.watched)
+        {
             return (page.digest == *unless)
                 .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
         }
@@ -373,10 +384,13 @@ impl WaitOp {
             .iter()
             .filter_map(|version| version.expires_at_ms)
             .min();
-        let left_ms =
-            expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.estimated_time_ms()).saturating_add(1));
-        let left =
-            Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.wait_until.since(cx.now.mono));
+        let left_ms = expires_at_ms.map(|at_ms| {
+            at_ms
+                .saturating_sub(cx.estimated_time_ms())
+                .saturating_add(1)
+        });
+        let left = Duration::from_millis(left_ms.unwrap_or(u64::MAX))
+            .min(self.wait_until.since(cx.now.mono));
         let wake = if self.is_notified {
             self.next_round_at
         } else {

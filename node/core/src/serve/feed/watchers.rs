@@ -12,8 +12,8 @@ use quorate_wire::feed::WAIT_MS_MAX;
 
 use crate::{
     message::{
-        TrafficClass, Message, RpcId,
-        feed::{WatchScope, NamePrefix, WatchRequest},
+        Message, RpcId, TrafficClass,
+        feed::{NamePrefix, WatchRequest, WatchScope},
     },
     replica::{OpHandle, RecordChange},
     runtime::{
@@ -115,7 +115,13 @@ impl Watchers {
     }
 
     /// Adds a watcher, in place of an earlier one of its operation. False if there are too many.
-    pub(crate) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: WatchScope) -> bool {
+    pub(crate) fn add(
+        &mut self,
+        cx: &Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        interest: WatchScope,
+    ) -> bool {
         let key = WatcherKey::new(from, id, interest);
         let fits = self.len() < cx.limits.watchers_max || self.all.contains_key(&key);
         if fits {
@@ -155,7 +161,8 @@ impl Watchers {
         for key in watchers.collect::<Vec<_>>() {
             if let Some(Watcher { id, expires_at }) = self.all.remove(&key) {
                 self.by_expiry.remove(&(expires_at, key));
-                cx.out.send(key.node, TrafficClass::Data, Message::Notify { id });
+                cx.out
+                    .send(key.node, TrafficClass::Data, Message::Notify { id });
             }
         }
     }

@@ -14,12 +14,12 @@
 //! majority read cannot return older data. Other reads respond immediately and repair in the
 //! background.
 
-mod responses;
 mod call;
 mod digest;
 mod fallback;
 mod hedge;
 mod repair;
+mod responses;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -41,16 +41,19 @@ use crate::{
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::{Actor, VersionSet, VersionVector},
     },
-    replica::{CorruptionId, JobResult, LocalRecord, Job, OpHandle, Rejection, StoredRecord},
+    replica::{CorruptionId, Job, JobResult, LocalRecord, OpHandle, Rejection, StoredRecord},
     runtime::{
         context::{Cx, Origin},
+        operation::{ExclusiveRole, Flow, GcSlots, Input, OpTags, Operation, cancelled_error},
         scatter_gather::Gather,
-        operation::{ExclusiveRole, Flow, Input, Operation, GcSlots, OpTags, cancelled_error},
     },
     serve::{
-        add_omitted_conflicts, latency_probe::probe_slow_replica, to_full_version, validate::check_not_dropped,
+        add_omitted_conflicts, latency_probe::probe_slow_replica, to_full_version,
+        validate::check_not_dropped,
     },
-    storage::{RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::lifecycle::Lifecycle},
+    storage::{
+        RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::lifecycle::Lifecycle,
+    },
 };
 
 /// The recipient of a read's result.
@@ -179,7 +182,15 @@ impl ReadOp {
             must_prove_absence: true,
             all_conflicts: false,
         };
-        Self::start(cx, handle, ReadRequester::Recovery, record_key, rules, deadline).ok()
+        Self::start(
+            cx,
+            handle,
+            ReadRequester::Recovery,
+            record_key,
+            rules,
+            deadline,
+        )
+        .ok()
     }
 
     /// Starts a read. Fails if too few nodes are within reach.
@@ -312,7 +323,11 @@ impl ReadOp {
             && (!self.rules.sloppy
                 || !joint.is_joint()
                 || joint.is_met(|node| cx.cluster.reaches(node)));
-        if needs_both_rings { joint } else { joint.for_read_ring() }
+        if needs_both_rings {
+            joint
+        } else {
+            joint.for_read_ring()
+        }
     }
 
     const fn is_recovery(&self) -> bool {
@@ -361,7 +376,9 @@ impl ReadOp {
         if let FetchedCopy::Full(stored) = &copy {
             let reserved = match &mut self.reader {
                 ReadRequester::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
-                ReadRequester::ParentOp(_) => cx.reserve_memory_for_write(&mut self.reserved_bytes, stored),
+                ReadRequester::ParentOp(_) => {
+                    cx.reserve_memory_for_write(&mut self.reserved_bytes, stored)
+                }
                 ReadRequester::Recovery => Ok(()),
             };
             if let Err(error) = reserved {
@@ -685,8 +702,8 @@ impl ReadOp {
             JobResult::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
             JobResult::Read(state) => {
                 let me = cx.cluster.me;
-                let alone =
-                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.votes_needed() == 1;
+                let alone = cx.replica.lifecycle() == Lifecycle::Isolated
+                    && self.quorum.votes_needed() == 1;
                 let counts = cx.replica.counts_for_reads() || alone;
                 match state {
                     LocalRecord::Absent => self.record_copy(cx, me, FetchedCopy::Absent, counts),
@@ -714,7 +731,9 @@ impl ReadOp {
                 }
             },
             JobResult::Stored { .. } => self.on_local_repair_done(cx),
-            JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => self.wait(),
+            JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
+                self.wait()
+            }
         }
     }
 
@@ -792,10 +811,12 @@ impl Operation for ReadOp {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(Notice::Repaired(RepairOutcome { replica, rejection })) => match rejection {
-                None => self.on_repair_done(cx, replica),
-                Some(why) => self.on_repair_rejected(cx, replica, why),
-            },
+            Input::Notice(Notice::Repaired(RepairOutcome { replica, rejection })) => {
+                match rejection {
+                    None => self.on_repair_done(cx, replica),
+                    Some(why) => self.on_repair_rejected(cx, replica, why),
+                }
+            }
             Input::Notice(_) => self.wait(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => self.on_cancel(cx),

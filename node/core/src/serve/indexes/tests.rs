@@ -25,7 +25,11 @@ fn define_indexes(fixture: &mut Fixture, fields: &str) {
             pointer: format!("/{field}"),
             ..IndexInfo::default()
         };
-        let request = fixture.request(BucketChange::CreateIndex(index).for_bucket("default").with_timeout(0));
+        let request = fixture.request(
+            BucketChange::CreateIndex(index)
+                .for_bucket("default")
+                .with_timeout(0),
+        );
         fixture.advance_ms(1_000);
         let reply = fixture.reply(request);
         assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");

@@ -116,7 +116,11 @@ fn replica_rejects_different_value_with_same_dot() {
     replicate(&mut fixture, &key, one.clone(), None);
     let verdict = replicate(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
-    assert_eq!(fixture.read_raw(&key), Some(one), "neither of them is chosen");
+    assert_eq!(
+        fixture.read_raw(&key),
+        Some(one),
+        "neither of them is chosen"
+    );
     let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
     assert!(fixture.events.iter().any(seen));
 }

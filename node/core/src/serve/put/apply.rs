@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     effect::{event::Event, notice::Notice},
-    replica::{JobResult, Job, Rejection},
+    replica::{Job, JobResult, Rejection},
     runtime::context::Cx,
 };
 
@@ -49,7 +49,11 @@ impl LocalWrite {
             }
         }
         let can_forward = coordinator.request.is_some();
-        let timeout = if can_forward { SLOW_READ_TIMEOUT } else { READ_AGE_MAX };
+        let timeout = if can_forward {
+            SLOW_READ_TIMEOUT
+        } else {
+            READ_AGE_MAX
+        };
         let cancel_at = Some(cx.now.mono + timeout);
         Some(Self { cancel_at })
     }
@@ -58,7 +62,11 @@ impl LocalWrite {
         self.cancel_at
     }
 
-    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
+    pub(super) fn on_timeout(
+        &mut self,
+        cx: &mut Cx<'_>,
+        coordinator: &mut Coordinator,
+    ) -> NextStep {
         let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
         if is_due && try_cancel(cx, coordinator) {
             return on_slow_disk(cx, coordinator);
@@ -74,7 +82,11 @@ pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
 }
 
 /// Decides how a write continues after the local replica has rejected it.
-pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &Rejection) -> NextStep {
+pub(super) fn on_rejected(
+    cx: &mut Cx<'_>,
+    coordinator: &mut Coordinator,
+    why: &Rejection,
+) -> NextStep {
     // The other replicas may have what the local record lacks. After tombstone GC, the result of an earlier
     // read may contain deleted values.
     let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
@@ -98,7 +110,9 @@ pub(super) fn on_rejected(cx: &mut Cx<'_>, coordinator: &mut Coordinator, why: &
 
 fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
     match coordinator.request.take() {
-        Some(request) => NextStep::Forward(request, candidates(cx, coordinator).with_this_node_last()),
+        Some(request) => {
+            NextStep::Forward(request, candidates(cx, coordinator).with_this_node_last())
+        }
         // The forwarding node has asked another coordinator by now.
         None => coordinator.restart_as_retry(),
     }

@@ -143,7 +143,9 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection
         )
         .not_applied()
         .with_advice("Read the key, merge them, and write the result with the returned context"),
-        Rejection::RecordTooLarge { bytes, bytes_max } => too_large_error(write, *bytes, *bytes_max),
+        Rejection::RecordTooLarge { bytes, bytes_max } => {
+            too_large_error(write, *bytes, *bytes_max)
+        }
         Rejection::PreconditionFailed => ErrorBody::new(
             ErrorCode::Conflict,
             format!("the precondition does not hold for key {key}"),

@@ -23,11 +23,11 @@ use quorate_ring::{NodeId, Phase};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest, compat};
 
 use crate::{
-    message::{TrafficClass, ForwardRequest, Message, Principal, RpcId},
+    message::{ForwardRequest, Message, Principal, RpcId, TrafficClass},
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Reply, ReplyBody, OpTags, cancelled_error},
+        operation::{Flow, Input, OpTags, Operation, Reply, ReplyBody, cancelled_error},
         resend::ResendTimer,
     },
     serve::put::timing::LATE_AFTER_MS,
@@ -174,7 +174,8 @@ impl ForwardOp {
             rejected_by: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
-            stale_epoch_backoff: ResendTimer::new(STALE_RING_DELAY).with_max_pause(STALE_RING_DELAY_MAX),
+            stale_epoch_backoff: ResendTimer::new(STALE_RING_DELAY)
+                .with_max_pause(STALE_RING_DELAY_MAX),
             coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
             deadline,
         }
@@ -262,8 +263,9 @@ impl ForwardOp {
     /// Returns the node to ask next: the fastest of those that were asked least often.
     fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let has_space = !cx.cluster.host_status.disk_low || self.write.value.is_none();
-        let is_eligible =
-            |node: &NodeId| !self.rejected_by.contains(node) && (has_space || *node != cx.cluster.me);
+        let is_eligible = |node: &NodeId| {
+            !self.rejected_by.contains(node) && (has_space || *node != cx.cluster.me)
+        };
         let replicas = &self.coordinators.owners;
         let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.is_strong {
@@ -301,7 +303,8 @@ impl ForwardOp {
     /// the preference list of its site.
     fn proposer_rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
-        let was_last = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
+        let was_last =
+            last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
         let position = self
             .coordinators
             .owners

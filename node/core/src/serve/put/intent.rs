@@ -6,7 +6,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            WriteChecks, RetryStatus, HlcTimestamp, VersionSet, VersionWrite,
+            HlcTimestamp, RetryStatus, VersionSet, VersionWrite, WriteChecks,
             mode::{PreReadRule, RetryHandling},
         },
     },
@@ -41,10 +41,14 @@ impl EventualWrite {
         if self.timing.lacks_cluster_time || is_blind {
             return Err(Limit::ClocksCompared);
         }
-        let timestamp = rules.uses_timestamps.then(|| cx.next_timestamp()).transpose()?;
+        let timestamp = rules
+            .uses_timestamps
+            .then(|| cx.next_timestamp())
+            .transpose()?;
         // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
         // write then picks the same timestamp, so a later write replaces all its duplicates.
-        let timestamp = timestamp.map(|timestamp| timestamp.min(HlcTimestamp::at_ms(self.timing.issued_ms)));
+        let timestamp =
+            timestamp.map(|timestamp| timestamp.min(HlcTimestamp::at_ms(self.timing.issued_ms)));
         let sent_ms = self.timing.sent_ms.unwrap_or(1);
         // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
         // forgotten.

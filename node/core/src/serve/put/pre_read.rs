@@ -16,7 +16,7 @@ use crate::model::{
     quorum::Threshold,
     versions::{
         Precondition,
-        mode::{WriteEffect, PreReadRule},
+        mode::{PreReadRule, WriteEffect},
     },
 };
 

@@ -14,7 +14,7 @@ use crate::{
     model::versions::{Precondition, mode::PreReadRule},
     runtime::context::Cx,
     serve::{
-        get::quorum_read::{ReadRequester, ReadOp, ReadRules},
+        get::quorum_read::{ReadOp, ReadRequester, ReadRules},
         validate::EventualWrite,
     },
 };
@@ -56,7 +56,10 @@ impl Preparation {
         }
         .in_sites(plan.sites, &write.bucket.info);
         let handle = cx.out.new_handle();
-        let (key, reader) = (&write.record_key, ReadRequester::ParentOp(coordinator.handle));
+        let (key, reader) = (
+            &write.record_key,
+            ReadRequester::ParentOp(coordinator.handle),
+        );
         match ReadOp::start(cx, handle, reader, key.clone(), rules, now + timeout) {
             Ok(read) => cx.spawn(handle, read),
             Err(_) if is_restart => {
@@ -88,7 +91,9 @@ impl Preparation {
         };
         match outcome {
             ReadOutcome::Quorum(..) if valid_until < cx.now.mono => coordinator.restart_as_retry(),
-            ReadOutcome::Quorum(found, gc_epoch) => NextStep::Apply(ReadResult(Some(found), gc_epoch)),
+            ReadOutcome::Quorum(found, gc_epoch) => {
+                NextStep::Apply(ReadResult(Some(found), gc_epoch))
+            }
             ReadOutcome::Failed(error) => {
                 let write = &coordinator.write;
                 let is_optional = matches!(plan_pre_read(coordinator), PreRead::BestEffort(_))

@@ -177,7 +177,8 @@ impl Replication {
             sent_at,
             resend,
             fallback_at: self.sloppy.then_some(sent_at + wait.min(share)),
-            rejection_backoff: ResendTimer::new(RESEND_BACKOFF_MIN).with_max_pause(RESEND_BACKOFF_MAX),
+            rejection_backoff: ResendTimer::new(RESEND_BACKOFF_MIN)
+                .with_max_pause(RESEND_BACKOFF_MAX),
             limit: None,
         };
         self.pending.insert(node, copy);

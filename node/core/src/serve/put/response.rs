@@ -8,7 +8,9 @@ use quorate_wire::WriteReply;
 use super::{coordinator::Coordinator, replicate::Acks};
 use crate::{
     effect::event::Event,
-    model::versions::{Dot, OpId, NewActorRule, HlcTimestamp, VersionSet, counter::AckState, mode::WriteEffect},
+    model::versions::{
+        Dot, HlcTimestamp, NewActorRule, OpId, VersionSet, counter::AckState, mode::WriteEffect,
+    },
     replica::StoredRecord,
     runtime::context::Cx,
     serve::{to_full_version, validate::EventualWrite},
@@ -123,7 +125,11 @@ impl AppliedWrite {
 }
 
 /// Returns the timestamp of the new version, even if a newer version has replaced it already.
-fn new_version_timestamp(write: &EventualWrite, dot: Dot, version_set: &VersionSet) -> Option<HlcTimestamp> {
+fn new_version_timestamp(
+    write: &EventualWrite,
+    dot: Dot,
+    version_set: &VersionSet,
+) -> Option<HlcTimestamp> {
     let own = version_set.siblings().find(|(other, _)| *other == dot);
     let issued = version_set
         .timestamp()

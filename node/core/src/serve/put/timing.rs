@@ -11,7 +11,7 @@
 //! Writes dated in the future are rejected. Clamping or ignoring the date would make a retry look like
 //! a new write.
 
-use quorate_wire::{ErrorBody, ErrorCode, OpIdParts, Limit, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, OpIdParts, WriteRequest};
 
 use crate::{
     cluster::buckets::Bucket,
@@ -85,8 +85,9 @@ impl WriteTiming {
         let is_unreliable =
             id_date_ms.is_none() && Some(time_ms + DATE_AHEAD_MAX_MS) < in_id_ms && !is_checked;
         // An unconfirmed clock may be far ahead, and a counter is not folded before its dates have passed.
-        let caller_ms = in_id_ms
-            .filter(|_| confirmed_ms.is_none() && bucket.rules().retries == RetryHandling::Subtracted);
+        let caller_ms = in_id_ms.filter(|_| {
+            confirmed_ms.is_none() && bucket.rules().retries == RetryHandling::Subtracted
+        });
         let issued_ms = explicit_ms.or(id_date_ms).or(caller_ms).unwrap_or(time_ms);
         let is_late = issued_ms.saturating_add(LATE_AFTER_MS) < time_ms;
         let retry = if write.resent {

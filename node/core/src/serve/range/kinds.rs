@@ -11,7 +11,7 @@ use crate::{
         TRANSFER_PAGE_RECORDS,
     },
     model::{format_gate::GAP_REPORTS, gc_epoch::GcEpoch, limits::Limits, versions::digest},
-    replica::{Caller, LocalRecord, Job, merkle_hash::RecordHasher},
+    replica::{Caller, Job, LocalRecord, merkle_hash::RecordHasher},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,
@@ -139,7 +139,9 @@ impl ScanRules {
                 ..one_scan(ReadPool::Feeds, rows, PAGE_BYTES)
             },
             RangeKind::Transfer {
-                bytes_max, only_bucket: only, ..
+                bytes_max,
+                only_bucket: only,
+                ..
             } => Self {
                 bucket: *only,
                 ..one_scan(
@@ -148,7 +150,9 @@ impl ScanRules {
                     cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
                 )
             },
-            RangeKind::Digest { only_bucket: only, .. } => Self {
+            RangeKind::Digest {
+                only_bucket: only, ..
+            } => Self {
                 bucket: *only,
                 ..one_scan(ReadPool::Transfers, rows, PAGE_BYTES)
             },
@@ -334,12 +338,17 @@ impl<'a> RowBuilder<'a> {
                 // The cache would hide damage on the disk.
                 let key = record_key()?;
                 let held = LocalRecord::decode(&key, value);
-                row.is_suspect = matches!(&held, LocalRecord::Present(stored) if stored.record.suspect);
+                row.is_suspect =
+                    matches!(&held, LocalRecord::Present(stored) if stored.record.suspect);
                 row.digest = held
                     .version_set()
                     .map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
-            RangeKind::Transfer { existing_hashes: held, skipped_placements: excluded, .. } => {
+            RangeKind::Transfer {
+                existing_hashes: held,
+                skipped_placements: excluded,
+                ..
+            } => {
                 let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_vote(store_key, value));
                 if receiver_has || !self.may_transfer(cx, excluded, &record_key()?, value) {

@@ -17,7 +17,7 @@ use bytes::{Buf as _, Bytes};
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
-use quorate_wire::{ErrorBody, ErrorCode, QueryItem, KeyItem, KeysReply, KeysRequest, Response};
+use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, QueryItem, Response};
 
 use super::{
     cursor::CursorScope,
@@ -34,9 +34,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{Flow, Input, Operation, OpTags, cancelled_error},
+        operation::{Flow, Input, OpTags, Operation, cancelled_error},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{
         KEYS_PAGE_MAX, strong, to_client_version,
@@ -195,7 +195,8 @@ impl ListingOp {
         } else {
             RangeKind::Keys { bucket, prefix }
         };
-        let keys = StoreRange::through_token(successor(&self.position.store_key()), self.round_last_token);
+        let keys =
+            StoreRange::through_token(successor(&self.position.store_key()), self.round_last_token);
         // More dead keys are likely to follow those so far, so the rounds grow with them.
         ReadRange::new(kind, keys, self.request.limit as usize + self.dead_keys)
     }
@@ -219,7 +220,9 @@ impl ListingOp {
     /// Asks all owners that this round has not asked. Each may have to stand in for a source.
     fn call_remaining_owners(&mut self, cx: &mut Cx<'_>) {
         let owners = self.quorums.iter().flat_map(Quorum::voters);
-        let owners: BTreeSet<NodeId> = owners.filter(|node| !self.pages.was_called(*node)).collect();
+        let owners: BTreeSet<NodeId> = owners
+            .filter(|node| !self.pages.was_called(*node))
+            .collect();
         let request = self.rows_request(true);
         self.pages.call_all(cx, owners, &request);
         self.has_called_all = true;
@@ -263,7 +266,9 @@ impl ListingOp {
                     "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.round_last_token == self.last_token() => return self.reply_with_page(cx, None),
+            None if self.round_last_token == self.last_token() => {
+                return self.reply_with_page(cx, None);
+            }
             None => RecordKey::new(self.round_last_token + 1, self.bucket.id, Bytes::new()),
         };
         // The records of each round count as the request's memory until the reply.

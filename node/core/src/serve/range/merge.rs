@@ -44,7 +44,10 @@ impl<'a> MergedPages<'a> {
             rows.retain(|(_, row)| order.compare(&row.key, stop).is_le());
         }
         rows.sort_by(|(_, a), (_, b)| order.compare(&a.key, &b.key));
-        Self { last_key: stop, rows }
+        Self {
+            last_key: stop,
+            rows,
+        }
     }
 
     /// Returns each store key once, in order, with its copies.

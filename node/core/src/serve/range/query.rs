@@ -14,18 +14,18 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition};
 use quorate_wire::{
-    ErrorBody, ErrorCode, QueryItem, GetReply, IndexInfo, QueryReply, QueryRequest, Response,
+    ErrorBody, ErrorCode, GetReply, IndexInfo, QueryItem, QueryReply, QueryRequest, Response,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     merge::{MergedPages, result_if_copies_agree},
-    query_plan::{QueryPlan, RowSource, RowMatch},
+    query_plan::{QueryPlan, RowMatch, RowSource},
 };
 use crate::{
     effect::{event::Event, notice::Notice},
     message::{
-        TrafficClass, Message,
+        Message, TrafficClass,
         range::{PAGE_BYTES, PageRejection, RangePage, ReadRange},
     },
     model::{
@@ -35,9 +35,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{Flow, Input, Operation, OpTags, cancelled_error},
+        operation::{Flow, Input, OpTags, Operation, cancelled_error},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{get, strong},
     storage::{RecordKey, gap::CORRUPTION_ADVICE, index},
@@ -213,7 +213,9 @@ impl QueryOp {
     /// Returns the owners within reach that this round has not asked, the best first.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.voters().into_iter();
-        let uncalled: Nodes = voters.filter(|node| !self.pages.was_called(*node)).collect();
+        let uncalled: Nodes = voters
+            .filter(|node| !self.pages.was_called(*node))
+            .collect();
         cx.reachable_by_latency(&uncalled)
     }
 
@@ -328,7 +330,10 @@ impl QueryOp {
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
     fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
-        while let Some(candidate) = self.candidates.pop_front_if(|first| first.read_result.is_some()) {
+        while let Some(candidate) = self
+            .candidates
+            .pop_front_if(|first| first.read_result.is_some())
+        {
             self.add_if_matching(candidate)?;
             if self.is_page_full(cx) && !self.candidates.is_empty() {
                 return Ok(self.reply_with_page(cx));
@@ -339,7 +344,11 @@ impl QueryOp {
             return Ok(self.wait());
         }
         self.last_examined = self.round_last_key.take();
-        let Some(stop) = self.last_examined.as_ref().filter(|_| !self.is_page_full(cx)) else {
+        let Some(stop) = self
+            .last_examined
+            .as_ref()
+            .filter(|_| !self.is_page_full(cx))
+        else {
             return Ok(self.reply_with_page(cx));
         };
         self.plan.remaining.advance_past(stop, self.plan.order);
@@ -380,7 +389,10 @@ impl QueryOp {
             RowMatch::Skip => {}
             RowMatch::Stale => {
                 for node in holders {
-                    self.stale_entries.entry(node).or_default().push(store_key.clone());
+                    self.stale_entries
+                        .entry(node)
+                        .or_default()
+                        .push(store_key.clone());
                 }
             }
         }
@@ -447,11 +459,17 @@ impl QueryOp {
     /// Returns the page, with a cursor unless `last_examined` is `None`.
     fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
         for (node, entries) in std::mem::take(&mut self.stale_entries) {
-            cx.out
-                .send(node, TrafficClass::Bulk, Message::StaleIndexEntries { entries });
+            cx.out.send(
+                node,
+                TrafficClass::Bulk,
+                Message::StaleIndexEntries { entries },
+            );
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self.last_examined.as_ref().map(|key| self.plan.cursor_after(key));
+        page.cursor = self
+            .last_examined
+            .as_ref()
+            .map(|key| self.plan.cursor_after(key));
         cx.out.event(Event::Queried {
             examined: page.examined.into(),
             point_reads: self.read_count,

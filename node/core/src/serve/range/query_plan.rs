@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRequest, QueryRange, QuerySource, TermKind,
+    ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRange, QueryRequest, QuerySource, TermKind,
 };
 
 use super::cursor::CursorScope;
@@ -109,7 +109,9 @@ impl QueryPlan {
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
         let (source, interval) = match &request.source {
-            QuerySource::Items(_) if !bucket.info.sorted => return Err(unsorted_bucket_error(&bucket)),
+            QuerySource::Items(_) if !bucket.info.sorted => {
+                return Err(unsorted_bucket_error(&bucket));
+            }
             QuerySource::Items(_) if request.range.skipped => {
                 return Err(invalid(
                     "skipped applies only to index queries, not to collections",
@@ -256,7 +258,9 @@ impl QueryPlan {
         let mut matching = entries
             .iter()
             .filter_map(|(entry, is_match)| is_match.then_some(entry));
-        let is_new = matching.clone().all(|entry| self.page_range.contains(entry));
+        let is_new = matching
+            .clone()
+            .all(|entry| self.page_range.contains(entry));
         if is_new && matching.any(|entry| entry == store_key) {
             RowMatch::Hit
         } else {

@@ -15,10 +15,10 @@ use crate::{
     runtime::context::Cx,
     serve::feed::log_page,
     storage::{
-        ScanBounds, RecordKey, ScanResult, Table, Unreadable,
+        RecordKey, ScanBounds, ScanResult, Table, Unreadable,
+        merkle_trie::Depth,
         scan::token_of,
         scan::{ScanOrder, StoreRange},
-        merkle_trie::Depth,
     },
 };
 
@@ -149,7 +149,11 @@ impl PageRead {
 
     /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
     fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
-        let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = &mut self.page.extra else {
+        let Some(PageExtra::Inspection {
+            unreadable_range: unlisted,
+            ..
+        }) = &mut self.page.extra
+        else {
             return Err(PageRejection::Unreadable(unreadable.reason.clone()));
         };
         let unlisted = unlisted.insert(self.request.keys.clone());
@@ -168,7 +172,10 @@ impl PageRead {
     /// Returns the page, with those parts of its annex that are known only now.
     pub(super) fn finish(mut self, cx: &mut Cx<'_>) -> RangePage {
         match &mut self.page.extra {
-            Some(PageExtra::Inspection { bytes, unreadable_range: unlisted }) => {
+            Some(PageExtra::Inspection {
+                bytes,
+                unreadable_range: unlisted,
+            }) => {
                 *bytes = self.scanned_bytes as u64;
                 let mut covered = self.request.keys;
                 if let Some(stop) = &self.page.last_key {
@@ -178,12 +185,19 @@ impl PageRead {
                     *unlisted = Some(covered);
                 }
             }
-            Some(PageExtra::Transfer { time_share: share, missing, .. }) => {
+            Some(PageExtra::Transfer {
+                time_share: share,
+                missing,
+                ..
+            }) => {
                 *share = cx.governor.grant_share_to_peer();
                 // The scan itself may have met a corrupt block.
                 missing.add(kinds::missing_records(cx, &self.request));
             }
-            Some(PageExtra::Digest { hashes, time_share: share }) => {
+            Some(PageExtra::Digest {
+                hashes,
+                time_share: share,
+            }) => {
                 *share = cx.governor.grant_share_to_peer();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
                 let digest = page_digest(hashes.iter().copied());

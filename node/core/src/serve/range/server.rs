@@ -16,12 +16,12 @@ use super::{
 use crate::{
     effect::outbox::{Continuation, PendingDigest, ScanPurpose},
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         range::{PageRejection, RangeKind, ReadRange},
     },
     runtime::context::Cx,
     serve::feed::watchers::Watchers,
-    storage::{Command, ScanResult, IoId},
+    storage::{Command, IoId, ScanResult},
 };
 
 /// Who has asked for a page, and in which ring epoch.

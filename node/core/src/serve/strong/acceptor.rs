@@ -6,11 +6,11 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         strong::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
-    replica::{Caller, JobResult, Job, PaxosResult, Rejection, AcceptorVote},
+    replica::{AcceptorVote, Caller, Job, JobResult, PaxosResult, Rejection},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };

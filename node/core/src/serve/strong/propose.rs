@@ -20,7 +20,7 @@ use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_
 use crate::{
     cluster::hybrid_clock,
     effect::{
-        event::{PaxosStep, Event},
+        event::{Event, PaxosStep},
         notice::{MissingBase, Notice},
     },
     message::strong::{StrongRequest, StrongVote},
@@ -33,16 +33,18 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRejection, Round,
-                apply::{DedupProof, Condition, OpResult, StrongCommand, ballot_hashes},
+                apply::{Condition, DedupProof, OpResult, StrongCommand, ballot_hashes},
             },
         },
     },
-    replica::{JobResult, Job, OpHandle, PaxosResult, Proposal, Rejection, StoredRecord, AcceptorVote},
+    replica::{
+        AcceptorVote, Job, JobResult, OpHandle, PaxosResult, Proposal, Rejection, StoredRecord,
+    },
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
+        operation::{ExclusiveRole, Flow, GcSlots, Input, OpTags, Operation, Reply},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{peer_requests::repair_lagging, to_client_version},
     storage::{RecordKey, format},
@@ -204,7 +206,10 @@ impl ProposeOp {
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
-            epoch_min: cx.cluster.config.oldest_valid_epoch(Token::new(self.record_key.token)),
+            epoch_min: cx
+                .cluster
+                .config
+                .oldest_valid_epoch(Token::new(self.record_key.token)),
             highest_round: self.highest_rival_round,
             version_floor: cx.cluster.catalogue.version_floor(self.record_key.bucket),
             now_ms: cx.estimated_time_ms(),
@@ -367,7 +372,8 @@ impl ProposeOp {
         self.requeue();
         // The winner needs a round trip to finish. A shorter pause would only make both lose.
         let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
-        let until = cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
+        let until =
+            cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
         self.phase = ProposalPhase::Backoff { until };
         self.wait()
     }
@@ -517,7 +523,9 @@ impl ProposeOp {
                     return self.wait();
                 }
                 match format::decode(&self.record_key, &record) {
-                    Ok(decoded) => AcceptorVote::Promised(Arc::new(StoredRecord::new(decoded, record))),
+                    Ok(decoded) => {
+                        AcceptorVote::Promised(Arc::new(StoredRecord::new(decoded, record)))
+                    }
                     Err(_) => return self.wait(),
                 }
             }
@@ -571,7 +579,10 @@ impl ProposeOp {
                 self.send_accepts(cx, &state, delta.as_ref());
                 self.wait()
             }
-            JobResult::Strong(PaxosResult::NeedsPrepare { highest_round: above, ballot_hashes: known }) => {
+            JobResult::Strong(PaxosResult::NeedsPrepare {
+                highest_round: above,
+                ballot_hashes: known,
+            }) => {
                 self.requeue();
                 for write in self.waiting.iter_mut() {
                     write.record_preceding_ops(&known);
@@ -586,10 +597,12 @@ impl ProposeOp {
             }
             JobResult::Strong(PaxosResult::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
-                    (AcceptorVote::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
-                        .record
-                        .vote
-                        .is_some_and(|vote| vote.promised == *round),
+                    (AcceptorVote::Promised(stored), ProposalPhase::Preparing { round, .. }) => {
+                        stored
+                            .record
+                            .vote
+                            .is_some_and(|vote| vote.promised == *round)
+                    }
                     (AcceptorVote::Accepted(_) | AcceptorVote::Rejected(_), _) => true,
                     (AcceptorVote::Promised(_), _) => false,
                 };
@@ -605,9 +618,10 @@ impl ProposeOp {
                 self.propose_next_or_finish(cx)
             }
             JobResult::Rejected(rejection) => self.on_local_rejection(cx, &rejection),
-            JobResult::Read(_) | JobResult::Coordinated { .. } | JobResult::Stored { .. } | JobResult::GcStarted(_) => {
-                self.wait()
-            }
+            JobResult::Read(_)
+            | JobResult::Coordinated { .. }
+            | JobResult::Stored { .. }
+            | JobResult::GcStarted(_) => self.wait(),
         }
     }
 

@@ -27,12 +27,12 @@ use crate::{
         quorum::{Nodes, Quorum},
         versions::{VersionSet, strong::Ballot},
     },
-    replica::{JobResult, LocalRecord, Job, OpHandle, StoredRecord},
+    replica::{Job, JobResult, LocalRecord, OpHandle, StoredRecord},
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
-        operation::{Flow, Input, Operation, Reply, GcSlots, OpTags, cancelled_error},
+        operation::{Flow, GcSlots, Input, OpTags, Operation, Reply, cancelled_error},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{
         get::quorum_read::feed_digest,
@@ -175,7 +175,9 @@ impl StrongReadOp {
 
     /// Returns the owners within reach that have not been asked.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
-        let uncalled = self.quorum.missing_voters(|node| self.states.was_called(node));
+        let uncalled = self
+            .quorum
+            .missing_voters(|node| self.states.was_called(node));
         uncalled.filter(|node| cx.cluster.reaches(*node)).collect()
     }
 
@@ -213,7 +215,8 @@ impl StrongReadOp {
             return self.wait();
         }
         if let Some(request) = self.states.pending_request(from) {
-            cx.latencies.record_reply(from, request.sent_at, cx.now.mono);
+            cx.latencies
+                .record_reply(from, request.sent_at, cx.now.mono);
             if self.is_before_hedge {
                 let elapsed = cx.now.mono.since(request.sent_at);
                 cx.latencies.record_fast_read(from, elapsed, cx.limits);
@@ -390,7 +393,12 @@ impl StrongReadOp {
     }
 
     /// Hands the request over to an owner, which proposes the state again and answers with the result.
-    fn forward_to_proposer(&self, cx: &mut Cx<'_>, update: UpdateKind, version: Option<u64>) -> Flow {
+    fn forward_to_proposer(
+        &self,
+        cx: &mut Cx<'_>,
+        update: UpdateKind,
+        version: Option<u64>,
+    ) -> Flow {
         let write = internal_write(&self.bucket, &self.record_key, update, version);
         let owners = Coordinators::for_strong_key(cx, self.record_key.clone());
         ForwardOp::forward_instead(cx, self.origin, write, owners, self.deadline)
@@ -437,7 +445,9 @@ impl StrongReadOp {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
-            let unresponsive = self.quorum.missing_voters(|node| self.states.has_responded(node));
+            let unresponsive = self
+                .quorum
+                .missing_voters(|node| self.states.has_responded(node));
             for node in unresponsive.collect::<Nodes>() {
                 self.fetch_from(cx, node, false);
             }

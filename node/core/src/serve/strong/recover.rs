@@ -16,8 +16,8 @@ use crate::{
     replica::{Caller, CorruptionId, Job, OpHandle},
     runtime::{
         context::Cx,
+        operation::{ExclusiveRole, Flow, GcSlots, Input, OpTags, Operation, Reply},
         scatter_gather::Gather,
-        operation::{ExclusiveRole, Flow, Input, Operation, Reply, GcSlots, OpTags},
     },
     storage::{RecordKey, format},
 };

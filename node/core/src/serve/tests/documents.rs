@@ -34,7 +34,11 @@ fn patch_proceeds_after_failed_pre_read_unless_required() {
                 fixture.receive_from(from, fetch_reply(id, ReplicaState::Unreadable));
             }
         }
-        assert_eq!(fixture.take_replicates().is_empty(), !proceeds, "{text} {w} {sloppy}");
+        assert_eq!(
+            fixture.take_replicates().is_empty(),
+            !proceeds,
+            "{text} {w} {sloppy}"
+        );
         assert!(proceeds || fixture.error_code(patch) == "unavailable");
     }
 }

@@ -222,7 +222,11 @@ fn waiter_rewatches_after_rebuild_but_not_unrelated_bucket_change() {
 #[test]
 fn waiter_watches_before_reading_and_rereads_only_when_notified() {
     let (mut fixture, request) = start_waiter();
-    assert_eq!(respond_to_fetches(&mut fixture), 0, "no majority watches yet");
+    assert_eq!(
+        respond_to_fetches(&mut fixture),
+        0,
+        "no majority watches yet"
+    );
     let (peer, (first, _)) = take_watches(&mut fixture)[0];
     fixture.receive_from(peer, Message::Watching { id: first });
     assert_eq!(respond_to_fetches(&mut fixture), 1);

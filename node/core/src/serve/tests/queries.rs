@@ -1,6 +1,6 @@
 //! Queries with three owners, of which two must answer.
 
-use quorate_wire::{IndexInfo, QueryReply, QueryRequest, QueryRange, QuerySource, TermKind};
+use quorate_wire::{IndexInfo, QueryRange, QueryReply, QueryRequest, QuerySource, TermKind};
 
 use super::*;
 use crate::{

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     message::{
-        feed::{WatchScope, LogRequest},
+        feed::{LogRequest, WatchScope},
         range::{EpochFence, PageExtra, PageRejection, RangeKind, ReadRange},
         ring::RingMessage,
     },
@@ -129,7 +129,9 @@ fn records_lost_during_scan_are_reported_as_gap() {
         ..reads[0].clone()
     };
     assert!(read_with_loss(&before_gap).is_ok());
-    let metadata = read_with_loss(&full_range_read(RangeKind::Inspection)).unwrap().extra;
+    let metadata = read_with_loss(&full_range_read(RangeKind::Inspection))
+        .unwrap()
+        .extra;
     assert!(matches!(
         metadata,
         Some(PageExtra::Inspection {

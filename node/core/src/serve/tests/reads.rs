@@ -187,7 +187,10 @@ fn recovery_does_not_count_empty_rebuilding_replica() {
         sent[1].0,
         fetch_reply_with_flags(sent[1].1, ReplicaState::Absent, true, false),
     );
-    assert_eq!(fixture.read_raw("cart"), Some(Bytes::from_static(b"rotten")));
+    assert_eq!(
+        fixture.read_raw("cart"),
+        Some(Bytes::from_static(b"rotten"))
+    );
 }
 
 #[test]
@@ -272,7 +275,10 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     fixture.stop_peer(node(3));
     let get = read_with_full_replica(&mut fixture, 1);
     let got = fixture.expect_read(get);
-    assert_eq!((got.siblings.len(), got.responded, got.fallbacks), (1, 2, 1));
+    assert_eq!(
+        (got.siblings.len(), got.responded, got.fallbacks),
+        (1, 2, 1)
+    );
 
     let get = read_with_full_replica(&mut fixture, 2);
     fixture.advance_ms(5_000);
@@ -314,7 +320,9 @@ fn slow_fallback_read_does_not_change_hedge_delay() {
     stop_other_owners(&mut fixture, &key);
     let tail_latency = |fixture: &Fixture| {
         let shared = &fixture.node.shared;
-        shared.latencies.tail_latency(fallback, &shared.cluster.limits)
+        shared
+            .latencies
+            .tail_latency(fallback, &shared.cluster.limits)
     };
     let before = tail_latency(&fixture);
     let get = fixture.get(&key, 2);

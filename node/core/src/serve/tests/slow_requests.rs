@@ -53,7 +53,10 @@ fn slow_log_blames_late_disk() {
     fixture.advance_ms(50);
     fixture.release_disk();
     fixture.expect_written(request);
-    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
+    assert_eq!(
+        slow_report(&mut fixture).requests[0].waited_for,
+        ["disk of n1"]
+    );
 }
 
 #[test]
@@ -87,5 +90,8 @@ fn slow_log_ignores_reply_after_read_quorum() {
     fixture.advance_ms(3_000);
     fixture.release_disk();
     fixture.expect_written(request);
-    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
+    assert_eq!(
+        slow_report(&mut fixture).requests[0].waited_for,
+        ["disk of n1"]
+    );
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     message::{
         fetch::FetchReply,
-        gc::{Candidate, GcReadiness, GcAction},
+        gc::{Candidate, GcAction, GcReadiness},
         range::{RangeKind, ReadRange, Row},
         strong::{StrongRequest, StrongVote},
     },
@@ -92,7 +92,12 @@ fn get(fixture: &mut Fixture, key: &str) -> u64 {
 }
 
 /// Answers the node's only pending read with `state`. Returns the owner that was asked.
-fn respond_to_fetch(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
+fn respond_to_fetch(
+    fixture: &mut Fixture,
+    state: ReplicaState,
+    accepted: bool,
+    digest: bool,
+) -> NodeId {
     let [(from, id)] = take_fetches(fixture)[..] else {
         panic!("one owner is asked at a time");
     };
@@ -123,7 +128,10 @@ fn proposer_rejected_by_majority_soon_starts_higher_round() {
             panic!("promises come first");
         };
         let timestamp = HlcTimestamp::next(round.sequence);
-        let promised = Round { sequence: timestamp, ..round };
+        let promised = Round {
+            sequence: timestamp,
+            ..round
+        };
         let vote = StrongVote::Rejected { promised };
         fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
@@ -179,7 +187,11 @@ fn strong_read_contacts_all_owners_before_write_back() {
     write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
     respond_to_fetch(&mut fixture, ReplicaState::Absent, true, false);
-    assert_eq!(paxos_requests(&mut fixture), [], "the third owner may have it");
+    assert_eq!(
+        paxos_requests(&mut fixture),
+        [],
+        "the third owner may have it"
+    );
     respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
     let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
     assert!(contacted.contains(&node(2)) && contacted.contains(&node(3)));

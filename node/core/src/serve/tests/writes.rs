@@ -18,7 +18,10 @@ fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
 }
 
 fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
-    fixture.take_replicates().iter().any(|(to, _)| *to == replica)
+    fixture
+        .take_replicates()
+        .iter()
+        .any(|(to, _)| *to == replica)
 }
 
 #[test]

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use quorate_wire::{Condition, ErrorBody, UpdateKind, WriteRequest, frame::VALUE_BYTES_MAX};
 
-use super::{WriteSource, CommonWriteFields, ValidWrite, invalid, validate_eventual, validate_strong};
+use super::{
+    CommonWriteFields, ValidWrite, WriteSource, invalid, validate_eventual, validate_strong,
+};
 use crate::{
     model::versions::{
         mode::{WriteEffect, restore::RestorePayload},
@@ -26,7 +28,9 @@ pub(super) fn check_request(
                 "the field `restore` is required in a restore, and invalid in other writes",
             ));
         }
-        (WriteSource::Put | WriteSource::Delete, None) | (WriteSource::Forwarded { .. }, _) => return Ok(()),
+        (WriteSource::Put | WriteSource::Delete, None) | (WriteSource::Forwarded { .. }, _) => {
+            return Ok(());
+        }
     }
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
     if request.guard.is_none() {

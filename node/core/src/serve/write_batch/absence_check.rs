@@ -11,7 +11,7 @@ use quorate_wire::BATCH_WRITES_MAX;
 
 use crate::{
     effect::{notice::Notice, outbox::ScanPurpose},
-    message::{TrafficClass, Message, RpcId, fetch::FindAbsent},
+    message::{Message, RpcId, TrafficClass, fetch::FindAbsent},
     model::key::successor,
     replica::{OpHandle, absence_proof::RangeTracker},
     runtime::{

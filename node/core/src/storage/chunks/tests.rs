@@ -115,7 +115,11 @@ fn chunk_read_racing_with_write_returns_newer_record() {
     for new in [Some(&records[1]), None] {
         let mut disk = disk.clone();
         let reads = Cell::new(0);
-        disk.apply(record_writes(KEY.store_key(), new, [&records[0][..]].into_iter()));
+        disk.apply(record_writes(
+            KEY.store_key(),
+            new,
+            [&records[0][..]].into_iter(),
+        ));
         let get = |table, key: &[u8]| {
             reads.set(reads.get() + 1);
             Ok::<_, Infallible>(disk.get(table, key))

@@ -15,7 +15,10 @@ use quorate_ring::NodeUuid;
 use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{CompactedBase, Counter, IncrementCopies, WindowEnd, CompactionRound, Increment, RecentIncrement, Shard, ShardTotal},
+    counter::{
+        CompactedBase, CompactionRound, Counter, Increment, IncrementCopies, RecentIncrement,
+        Shard, ShardTotal, WindowEnd,
+    },
 };
 
 const ACTOR_BYTES: usize = 16 + 1;

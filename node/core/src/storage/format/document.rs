@@ -18,7 +18,10 @@ use crate::model::{
         Dot, VersionVector,
         codec::{self, Malformed, Reader},
         mode::document::{
-            state::{Content, Document, FieldEntry, Expiry, Field, OmittedFields, EntryOrigin, RequestTag},
+            state::{
+                Content, Document, EntryOrigin, Expiry, Field, FieldEntry, OmittedFields,
+                RequestTag,
+            },
             view::DocumentSize,
         },
     },
@@ -174,7 +177,10 @@ impl<'a> EntryCodec<'a> {
         }
         if flags & HAS_SUPERSEDED_TAGS != 0 {
             codec::put_count(out, entry.supersedes.len());
-            entry.supersedes.iter().for_each(|tag| out.put_u64_le(tag.0));
+            entry
+                .supersedes
+                .iter()
+                .for_each(|tag| out.put_u64_le(tag.0));
         }
     }
 
@@ -213,7 +219,11 @@ impl<'a> EntryCodec<'a> {
         is_valid.then_some(field).ok_or(Malformed)
     }
 
-    fn read_entry(&mut self, reader: &mut Reader<'_>, record: &Bytes) -> Result<FieldEntry, Malformed> {
+    fn read_entry(
+        &mut self,
+        reader: &mut Reader<'_>,
+        record: &Bytes,
+    ) -> Result<FieldEntry, Malformed> {
         let flags = reader.byte()?;
         let origin = match flags & HAS_ORIGIN {
             0 => self.last_origin.ok_or(Malformed)?,
@@ -223,7 +233,8 @@ impl<'a> EntryCodec<'a> {
             0 => self.last_expiry,
             _ => read_expiry(reader)?,
         };
-        let content = match flags & !(IS_SUPERSEDED | HAS_ORIGIN | HAS_EXPIRY | HAS_SUPERSEDED_TAGS) {
+        let content = match flags & !(IS_SUPERSEDED | HAS_ORIGIN | HAS_EXPIRY | HAS_SUPERSEDED_TAGS)
+        {
             OBJECT => Content::Object,
             LEAF => Content::Leaf(read_text(reader, record)?),
             EXPIRED => Content::Expired,

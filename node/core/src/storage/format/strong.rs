@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::model::versions::{
-    Actor, OpHash, HlcTimestamp,
+    Actor, HlcTimestamp, OpHash,
     codec::{self, Malformed, Reader},
-    strong::{RecordedOp, OPS_PER_EVICTION, OpOutcome, OpRejection, Round, StrongState},
+    strong::{OPS_PER_EVICTION, OpOutcome, OpRejection, RecordedOp, Round, StrongState},
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
@@ -56,15 +56,23 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
     let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
         return Bytes::new();
     };
-    let version = ops.iter().rev().find_map(|recorded| match recorded.outcome {
-        OpOutcome::Applied { version, .. } => Some(version),
-        OpOutcome::Rejected(_) => None,
-    });
+    let version = ops
+        .iter()
+        .rev()
+        .find_map(|recorded| match recorded.outcome {
+            OpOutcome::Applied { version, .. } => Some(version),
+            OpOutcome::Rejected(_) => None,
+        });
     let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writer_table.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
-    put_ops(&mut out, &strong.writer_table, version.unwrap_or(0), sent_ms);
+    put_ops(
+        &mut out,
+        &strong.writer_table,
+        version.unwrap_or(0),
+        sent_ms,
+    );
     out.freeze()
 }
 
@@ -105,7 +113,10 @@ fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_m
     }
 }
 
-pub(super) fn read_strong(reader: &mut Reader<'_>, segment: &[u8]) -> Result<StrongState, Malformed> {
+pub(super) fn read_strong(
+    reader: &mut Reader<'_>,
+    segment: &[u8],
+) -> Result<StrongState, Malformed> {
     let version = reader.varint()?;
     let modified_ms = reader.varint()?;
     let dedup_horizon_ms = reader.varint()?;

@@ -9,8 +9,8 @@ use crate::{
     model::versions::{
         DotAllocator,
         strong::{
-            Ballot, RecordedOp, OpOutcome, OpRejection, Round, StrongState,
-            apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
+            Ballot, OpOutcome, OpRejection, RecordedOp, Round, StrongState,
+            apply::{Condition, DedupProof, StrongCommand, Update, VersionFloor, apply},
         },
         tests::sample,
     },
@@ -51,9 +51,21 @@ fn golden_chunks() -> Record {
     let large = "l".repeat(SIBLING_CHUNK_BYTES_MIN);
     let mut state = sample::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
-        state = sample::put(Some(&state), &mut dot_allocator, id, &[&state], Some("small"));
+        state = sample::put(
+            Some(&state),
+            &mut dot_allocator,
+            id,
+            &[&state],
+            Some("small"),
+        );
     }
-    Record::of(sample::put(Some(&state), &mut dot_allocator, 36, &[], Some(&large)))
+    Record::of(sample::put(
+        Some(&state),
+        &mut dot_allocator,
+        36,
+        &[],
+        Some(&large),
+    ))
 }
 
 /// A key whose second write has won over the first.
@@ -207,7 +219,10 @@ fn decode_does_not_copy_values() {
 fn decode_rejects_non_canonical_encodings() {
     // The body of an empty record is three zeros: the counts of version vector entries, versions and
     // operations.
-    assert_eq!(decode(&KEY, &with_header(0, &[0, 0, 0])), Ok(Record::default()));
+    assert_eq!(
+        decode(&KEY, &with_header(0, &[0, 0, 0])),
+        Ok(Record::default())
+    );
     let uuid = [7; 16];
     let vector = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
     let malformed = Err(CorruptRecord::Malformed);

@@ -131,7 +131,11 @@ impl IncarnationTable {
         if known.cloned {
             return (DirectoryVerdict::Rejected, false);
         }
-        if announcement.incarnations.contains(known.number, known.nonce) == Some(false) {
+        if announcement
+            .incarnations
+            .contains(known.number, known.nonce)
+            == Some(false)
+        {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
@@ -145,7 +149,9 @@ impl IncarnationTable {
 
     /// Merges an entry from another member's table into this table. True if this table has changed.
     pub(crate) fn merge_entry(&mut self, reported: &KnownIncarnation) -> bool {
-        if self.is_uuid_of_other_node(reported.node, reported.uuid) || !self.has_capacity(reported.node) {
+        if self.is_uuid_of_other_node(reported.node, reported.uuid)
+            || !self.has_capacity(reported.node)
+        {
             return false;
         }
         let known_incarnations = self.known_incarnations.entry(reported.node).or_default();
@@ -449,7 +455,8 @@ mod tests {
         }
         assert_eq!(two, one);
         assert_eq!(
-            two.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 9])).0,
+            two.check_announcement(NODE, &announcement(UUID, 2, &[1, 2, 9]))
+                .0,
             DirectoryVerdict::Rejected
         );
     }
@@ -458,8 +465,10 @@ mod tests {
     fn incarnation_table_round_trips_and_resets_if_corrupt() {
         let mut incarnation_table = IncarnationTable::default();
         incarnation_table.check_announcement(NODE, &announcement(UUID, 1, &[1, 2, 3]));
-        incarnation_table.check_announcement(NODE, &announcement(NodeUuid::new(u128::MAX - 5), 1, &[4]));
-        incarnation_table.check_announcement(NodeId::new(1), &announcement(NodeUuid::new(1), 1, &[4]));
+        incarnation_table
+            .check_announcement(NODE, &announcement(NodeUuid::new(u128::MAX - 5), 1, &[4]));
+        incarnation_table
+            .check_announcement(NodeId::new(1), &announcement(NodeUuid::new(1), 1, &[4]));
         incarnation_table.mark_cloned(NODE, UUID);
         let bytes = incarnation_table.to_bytes();
         assert_eq!(IncarnationTable::from_bytes(&bytes), incarnation_table);

@@ -75,7 +75,12 @@ fn hdel_and_expire_are_not_batched() {
     let updates: Vec<_> = writes.iter().map(|write| write.update).collect();
     assert_eq!(
         updates,
-        [UpdateKind::Patch, UpdateKind::Renew, UpdateKind::Patch, UpdateKind::Set]
+        [
+            UpdateKind::Patch,
+            UpdateKind::Renew,
+            UpdateKind::Patch,
+            UpdateKind::Set
+        ]
     );
     assert_eq!(writes[0].value, Some(r#"{"a":null}"#.into()));
     assert_eq!(

@@ -1,6 +1,6 @@
 //! Scripts that use the same commands and features of Lua as those of well-known libraries.
 
-use super::{TestKey, NOW_MS, call};
+use super::{NOW_MS, TestKey, call};
 
 #[test]
 fn redis_py_lock_is_extended_and_released_only_by_holder() {

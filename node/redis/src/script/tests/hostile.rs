@@ -2,7 +2,10 @@
 
 use std::cell::Cell;
 
-use super::{TestKey, KeyState, SOURCE_BYTES_MAX, Script, call, compile, assert_errors, eval, assert_replies, show};
+use super::{
+    KeyState, SOURCE_BYTES_MAX, Script, TestKey, assert_errors, assert_replies, call, compile,
+    eval, show,
+};
 use crate::script::sandbox;
 
 #[test]
@@ -206,7 +209,9 @@ fn script_state_does_not_leak_between_runs() {
         redis.setresp(3)
         return count";
     assert_eq!(eval(attack), ":9");
-    assert_replies("return {KEYS.left == nil, #ARGV, redis.call('get', 'k') == false} => [:1 :0 :1]");
+    assert_replies(
+        "return {KEYS.left == nil, #ARGV, redis.call('get', 'k') == false} => [:1 :0 :1]",
+    );
     assert_errors(
         r"
         redis.call = type => readonly

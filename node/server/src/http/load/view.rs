@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::observe::metrics::load::{LoadPerSecond, LatencyHistogram, RETENTION_SECONDS};
+use crate::observe::metrics::load::{LatencyHistogram, LoadPerSecond, RETENTION_SECONDS};
 
 /// The number of seconds that are shown.
 const HISTORY_SECONDS: u64 = 300;
@@ -89,8 +89,12 @@ impl LoadView {
             others: sum.other_requests,
             failed: sum.failed,
             rejected: sum.rejected,
-            read_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.read_times))),
-            write_us: LatencyView::new(&LatencyHistogram::sum(window(*at).map(|sum| &sum.write_times))),
+            read_us: LatencyView::new(&LatencyHistogram::sum(
+                window(*at).map(|sum| &sum.read_times),
+            )),
+            write_us: LatencyView::new(&LatencyHistogram::sum(
+                window(*at).map(|sum| &sum.write_times),
+            )),
         });
         #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
         let rate = |node| {

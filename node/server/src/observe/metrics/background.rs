@@ -7,7 +7,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::register::{Label, register_family, register};
+use super::register::{Label, register, register_family};
 
 /// The metrics of background work.
 #[derive(Debug)]
@@ -171,7 +171,8 @@ impl BackgroundMetrics {
     }
 
     pub(super) fn set_feed_gauges(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
-        self.feed_log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.feed_log_bytes
+            .set(i64::try_from(bytes).unwrap_or(i64::MAX));
         self.feed_log_oldest
             .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));

@@ -20,7 +20,7 @@ use quorate_core::message::{anti_entropy::PeerSyncReport, ring::RingChangeProgre
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
-use super::register::{Label, register_family, register};
+use super::register::{Label, register, register_family};
 
 /// One label whose values are names of nodes or sites.
 type NameLabel = [(&'static str, String); 1];
@@ -73,7 +73,11 @@ pub(crate) struct ClusterState<'a> {
 }
 
 /// Registers a metric that is measured in seconds.
-fn register_seconds<M: Default + Clone + Metric>(registry: &mut Registry, name: &str, help: &str) -> M {
+fn register_seconds<M: Default + Clone + Metric>(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+) -> M {
     let metric = M::default();
     registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
     metric
@@ -175,12 +179,17 @@ impl ClusterMetrics {
 
     pub(crate) fn update_gauges(&self, now: &ClusterState<'_>) {
         let ring = (now.config.epoch.get(), now.placements.to_vec());
-        let mut counted = self.last_counted_ring.lock().expect("a panic ends the process");
+        let mut counted = self
+            .last_counted_ring
+            .lock()
+            .expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
             let owned = count_partitions(now.config, now.me, now.placements);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
-                self.owned_partitions.get_or_create(&[("state", state)]).set(count);
+                self.owned_partitions
+                    .get_or_create(&[("state", state)])
+                    .set(count);
             }
         }
         drop(counted);

@@ -7,7 +7,7 @@ use prometheus_client::{
 use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
 
-use super::register::{register_family, register};
+use super::register::{register, register_family};
 
 type OwnerLabel = [(&'static str, String); 1];
 
@@ -85,6 +85,7 @@ impl HintMetrics {
             let seconds = value(totals.oldest_ms / 1_000);
             self.oldest_age.get_or_create(&target).set(seconds);
         }
-        self.bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
+        self.bytes_max
+            .set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
     }
 }

@@ -145,7 +145,8 @@ impl LoadHistory {
         let now = report.second;
         let mut subscribers = self.lock_watchers();
         let LoadWatchers { watchers, reports } = &mut *subscribers;
-        reports.retain(|retained| retained.second < now && now <= retained.second + RETENTION_SECONDS);
+        reports
+            .retain(|retained| retained.second < now && now <= retained.second + RETENTION_SECONDS);
         reports.push_back(report.clone());
         watchers.retain(|_, since| is_recent(*since, now));
         watchers.keys().copied().collect()
@@ -170,7 +171,8 @@ impl LoadHistory {
         let mut history = self.lock_history();
         let is_new = !history.contains_key(&report.second);
         let sum = history.entry(report.second).or_default();
-        let [reads, writes, others] = [report.reads, report.writes, report.other_requests].map(u64::from);
+        let [reads, writes, others] =
+            [report.reads, report.writes, report.other_requests].map(u64::from);
         let requests = sum.nodes.entry(from).or_default();
         // A new watcher gets some reports for the second time.
         if *requests > 0 {

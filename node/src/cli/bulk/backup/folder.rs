@@ -85,7 +85,11 @@ impl Folder {
         keys: &Arc<BackupKeys>,
     ) -> Result<(Self, BackupLock), Failure> {
         let (suffix, other, kind) = if keys.encrypts() {
-            (ENCRYPTED_SUFFIX, "", "is not encrypted; choose a new directory")
+            (
+                ENCRYPTED_SUFFIX,
+                "",
+                "is not encrypted; choose a new directory",
+            )
         } else {
             (
                 "",
@@ -169,7 +173,9 @@ impl Folder {
             return Ok(BackupLock(None));
         };
         match DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check_empty_or_backup(path)?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                self.check_empty_or_backup(path)?
+            }
             Err(error) => return Err(self.io_failure("", &error)),
             Ok(()) => {}
         }
@@ -361,7 +367,11 @@ fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
 fn remove_temp_files(dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
-        if file.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
+        if file
+            .file_name()
+            .to_string_lossy()
+            .starts_with(TEMP_FILE_PREFIX)
+        {
             fs::remove_file(file.path())?;
         }
     }

@@ -298,7 +298,9 @@ impl Manifest {
 
     /// Writes the manifest as `unfinished.json`.
     pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
-        folder.write(UNFINISHED_MANIFEST, &self.to_json()?).map(drop)
+        folder
+            .write(UNFINISHED_MANIFEST, &self.to_json()?)
+            .map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.

@@ -27,7 +27,7 @@ use super::{
     manifest::{BucketBackup, FilePair, KeyPosition, Manifest, decode_name},
 };
 use crate::cli::{
-    bulk::record::{self, BulkRecord, ValueSummary, RECORD_LINE_BYTES_MAX},
+    bulk::record::{self, BulkRecord, RECORD_LINE_BYTES_MAX, ValueSummary},
     failure::Failure,
     terminal::output::note,
 };
@@ -184,7 +184,9 @@ impl BackupChain {
         let mut newest = None;
         self.layers
             .iter()
-            .filter_map(move |(folder, manifest)| Some((folder, manifest, manifest.bucket(bucket)?)))
+            .filter_map(move |(folder, manifest)| {
+                Some((folder, manifest, manifest.bucket(bucket)?))
+            })
             .take_while(move |(_, manifest, _)| {
                 let order = manifest.key_order(bucket);
                 *newest.get_or_insert(order) == order
@@ -225,7 +227,10 @@ impl BackupChain {
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
-    pub(super) fn summary_lookup<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<ValueSummary> {
+    pub(super) fn summary_lookup<'a>(
+        &'a self,
+        bucket: &'a str,
+    ) -> impl FnMut(&Name) -> Option<ValueSummary> {
         let mut entries = self.index_entries(bucket).peekable();
         move |key| {
             let position = self.newest().position(bucket, key.clone());
@@ -263,7 +268,11 @@ impl BackupChain {
 
 /// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
 /// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
-pub(super) fn check_reusable(folder: &Folder, manifest: &Manifest, advice: &str) -> Result<(), Failure> {
+pub(super) fn check_reusable(
+    folder: &Folder,
+    manifest: &Manifest,
+    advice: &str,
+) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();
         let is_intact = if manifest.ended.is_some() {
@@ -278,7 +287,10 @@ pub(super) fn check_reusable(folder: &Folder, manifest: &Manifest, advice: &str)
         } else {
             continue;
         };
-        let message = format!("{} is damaged or missing; {advice}", folder.display_path(&corrupt));
+        let message = format!(
+            "{} is damaged or missing; {advice}",
+            folder.display_path(&corrupt)
+        );
         return Err(Failure::new(ErrorCode::Internal, message));
     }
     Ok(())
@@ -312,7 +324,13 @@ fn merge_layers<T>(
             let here = layer.next_if(|head| head.as_ref().is_some_and(|(at, _)| *at == first));
             if let Some((_, entry)) = here.flatten() {
                 *is_in_gap = false;
-                found.get_or_insert_with(|| if may_be_stale { mark_stale(entry) } else { entry });
+                found.get_or_insert_with(|| {
+                    if may_be_stale {
+                        mark_stale(entry)
+                    } else {
+                        entry
+                    }
+                });
             }
             may_be_stale |= *is_in_gap;
         }
@@ -372,7 +390,10 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
                 [entry.sort, entry.sort_base64],
             );
             let IndexEntryLine { hash, summary, .. } = entry;
-            Some((key.ok().filter(has_valid_length)?, IndexEntry { hash, summary }))
+            Some((
+                key.ok().filter(has_valid_length)?,
+                IndexEntry { hash, summary },
+            ))
         });
         Some((block.offset, keys.collect::<Option<Vec<_>>>()?))
     })
@@ -415,7 +436,10 @@ fn read<'a>(
                 ))
             }));
         }
-        None => corruption.borrow_mut().files.push(folder.display_path(&pair.keys_file())),
+        None => corruption
+            .borrow_mut()
+            .files
+            .push(folder.display_path(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
     corruption.borrow_mut().unknown_keys += pair.records;

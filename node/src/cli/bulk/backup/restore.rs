@@ -22,7 +22,7 @@ use serde_json::json;
 
 use self::{
     counts::RestoreCounts,
-    settings::{Replication, create, version_floor_above, options, raise_floor},
+    settings::{Replication, create, options, raise_floor, version_floor_above},
     writes::RestoreWrites,
 };
 use super::{
@@ -37,7 +37,7 @@ use crate::cli::{
         batcher::Batchers,
         checkpoint::Checkpoint,
         progress::{ProgressTask, stuck_on_full_disks},
-        record::{WritePurpose, RecordResult, RecordWriter, RestoreStart, check_same_bucket},
+        record::{RecordResult, RecordWriter, RestoreStart, WritePurpose, check_same_bucket},
         retry::Backoff,
         tally::BulkTally,
     },
@@ -143,12 +143,23 @@ impl RestoreArgs {
                 let writer = self.prepare_bucket(client, retry_for, start, dest).await?;
                 let checkpoint = Arc::new(
                     match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
-                        Some(writer) => Checkpoint::open(client, &writer.bucket, Some(&input)).await,
+                        Some(writer) => {
+                            Checkpoint::open(client, &writer.bucket, Some(&input)).await
+                        }
                         None => Checkpoint::default(),
                     },
                 );
                 checkpoints.push(checkpoint.clone());
-                Self::restore(&chain, dest, writer, start, &checkpoint, &tally, &mut totals).await
+                Self::restore(
+                    &chain,
+                    dest,
+                    writer,
+                    start,
+                    &checkpoint,
+                    &tally,
+                    &mut totals,
+                )
+                .await
             };
             let restored = tokio::select! {
                 biased;
@@ -420,7 +431,9 @@ impl RestoreArgs {
                 };
                 create(client, dest.name, dest.replicas.options(&settings)).await?
             }
-            Some(_) if version_floor.is_some() => raise_floor(client, dest.name, version_floor).await?,
+            Some(_) if version_floor.is_some() => {
+                raise_floor(client, dest.name, version_floor).await?
+            }
             // Only the default bucket gets the backup's settings. Any other existing bucket was
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
@@ -641,7 +654,9 @@ fn summary_line(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
     let keys = match sum(|counts| counts.expired) {
         0 => format!("every key of {whole} is there"),
         expired
-            if sum(|counts| counts.added + counts.replaced + counts.identical + counts.kept_existing) == 0 =>
+            if sum(|counts| {
+                counts.added + counts.replaced + counts.identical + counts.kept_existing
+            }) == 0 =>
         {
             return format!("nothing was restored: all {expired} keys of {whole} have expired");
         }

@@ -71,7 +71,9 @@ impl BackupTotals {
 
     /// Returns the exit code: 1 if anything is missing or damaged.
     pub(super) fn exit_code(&self) -> u8 {
-        u8::from(!self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty())
+        u8::from(
+            !self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty(),
+        )
     }
 
     pub(super) fn json(&self, began: Instant) -> Value {

@@ -24,7 +24,7 @@ use super::{
 use crate::cli::{
     bulk::{
         checkpoint::ImportLock,
-        write_batches::{CHUNK_BYTES, BatchCandidate, BatchResult, BatchWriter},
+        write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
     },
     failure::Failure,
 };
@@ -156,7 +156,9 @@ impl Dispatcher<'_> {
             keys_max: self.queues.len(),
         };
         let put = |position: usize| self.worker.put_for_batch(&lines[position]);
-        let results = batch_writer.write(lines.len(), candidates.collect(), put).await;
+        let results = batch_writer
+            .write(lines.len(), candidates.collect(), put)
+            .await;
         let mut left: Vec<_> = lines
             .into_iter()
             .zip(repeats)

@@ -26,9 +26,9 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
+    detect,
     numbers::{NumericOrderCheck, json_number, padded_sort_key},
     row_checks::CheckedRows,
-    detect,
     row_parser::{BYTE_ORDER_MARK, TextInput},
 };
 use crate::cli::{
@@ -337,7 +337,8 @@ impl LineReader {
                     )
                 })?;
                 line.key.sort = sort.into();
-            } else if self.sort_field.is_some() && sender.sort_order.is_violated_by(&line.key.sort) {
+            } else if self.sort_field.is_some() && sender.sort_order.is_violated_by(&line.key.sort)
+            {
                 let warning = "numeric sort keys are ordered as text, so 10 comes before 9. For \
                     numeric order, import into an empty bucket with --sort-width DIGITS";
                 sender.warn(number, warning);
@@ -744,7 +745,10 @@ mod tests {
         assert_eq!(parse_all(LineFormat::Jsonl, text), expected);
         // A CR inside a line that ends with LF is part of the value, not a line break.
         let text = b"k\ta\rb\tc\n";
-        assert_eq!(parse_all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
+        assert_eq!(
+            parse_all(LineFormat::Tsv, text),
+            [Ok(pair("k", b"a\rb\tc"))]
+        );
     }
 
     #[test]

@@ -8,13 +8,15 @@ use std::{
     sync::Arc,
 };
 
-use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, ImportTarget};
+use quorate_redis::rdb::{
+    ImportTarget, SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord,
+};
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    skipped_entries::{SkippedEntries, Omission},
     lines::{ImportLine, LineResult, LineSender, unzipped},
+    skipped_entries::{Omission, SkippedEntries},
 };
 use crate::cli::{
     bulk::{

@@ -131,7 +131,11 @@ impl SwapRun<'_> {
         let hidden = self.retry(|| admin.bucket(&bulk_load.contents)).await?;
         let report = self
             .args
-            .import_into(hidden, &raw::with_bulk_load_guard(self.client, bulk_load), self.retry_for)
+            .import_into(
+                hidden,
+                &raw::with_bulk_load_guard(self.client, bulk_load),
+                self.retry_for,
+            )
             .await?;
         if report.exit_code != 0 {
             return Ok((report, None));
@@ -142,7 +146,9 @@ impl SwapRun<'_> {
                  bucket; check the job that produced it",
             ));
         }
-        let swapped = self.retry(|| admin.swap(&self.args.bucket, bulk_load)).await?;
+        let swapped = self
+            .retry(|| admin.swap(&self.args.bucket, bulk_load))
+            .await?;
         Ok((report, Some(swapped)))
     }
 
@@ -232,7 +238,11 @@ fn report_old_generations(report: &mut ImportReport, info: &BucketInfo) {
     report.text.push(format!(
         "swapped {name}; to undo this, run `{program} bucket rollback {name}`"
     ));
-    for retained in info.kept().iter().filter(|retained| retained.may_have_late_writes) {
+    for retained in info
+        .kept()
+        .iter()
+        .filter(|retained| retained.may_have_late_writes)
+    {
         let generation = &retained.contents;
         note(&format!(
             "a node was unreachable during the swap and may have acknowledged late writes to the \

@@ -20,7 +20,7 @@ use super::{counter_value::extract_count, lines::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
-        record::{BulkRecord, CounterExpiry, WritePurpose, RecordResult, RecordWriter},
+        record::{BulkRecord, CounterExpiry, RecordResult, RecordWriter, WritePurpose},
         retry::Backoff,
         tally::BulkTally,
     },
@@ -156,7 +156,9 @@ impl ImportWorker {
             }
             let replaces = repeats_key && !matches!(written, Ok(FirstWrite::Expired));
             let result = match written {
-                Ok(FirstWrite::Written) if self.mode == Mode::Counter => self.check_count(&line).await,
+                Ok(FirstWrite::Written) if self.mode == Mode::Counter => {
+                    self.check_count(&line).await
+                }
                 Ok(FirstWrite::Written | FirstWrite::Expired) => Ok(()),
                 Ok(FirstWrite::Superseded | FirstWrite::KeyExists) => self.replace(&line).await,
                 Err(failure) => Err(failure),
@@ -218,7 +220,10 @@ impl ImportWorker {
         retry_id: Option<OpId>,
     ) -> Result<FirstWrite, Failure> {
         if let (Some(writer), LineSource::Values) = (&self.writer, self.source) {
-            return self.set_counter(writer, line).await.map(|_| FirstWrite::Written);
+            return self
+                .set_counter(writer, line)
+                .await
+                .map(|_| FirstWrite::Written);
         }
         if let Some(writer) = &self.writer {
             let record = BulkRecord {
@@ -304,11 +309,7 @@ impl ImportWorker {
     }
 
     /// Replaces a document. The node reads it first; with a sloppy quorum, it might do without that read.
-    async fn put_document(
-        &self,
-        line: &ImportLine,
-        retry_id: Option<OpId>,
-    ) -> Result<(), Failure> {
+    async fn put_document(&self, line: &ImportLine, retry_id: Option<OpId>) -> Result<(), Failure> {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut put = match retry_id {
@@ -399,11 +400,7 @@ impl ImportWorker {
             .map(Context::from_bytes))
     }
 
-    async fn get(
-        &self,
-        line: &ImportLine,
-        backoff: &mut Backoff<'_>,
-    ) -> Result<GetReply, Failure> {
+    async fn get(&self, line: &ImportLine, backoff: &mut Backoff<'_>) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.as_str(), &line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {

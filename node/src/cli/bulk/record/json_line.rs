@@ -246,7 +246,11 @@ pub(crate) fn decode_key(
 }
 
 /// Decodes a field that is given either as text or as base64.
-fn decode_field(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
+fn decode_field(
+    field: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Bytes, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(code)) => match STANDARD.decode(code) {

@@ -149,8 +149,11 @@ impl<'a> BucketScan<'a> {
 
     /// Returns the next page of the known keys. The last one is empty.
     fn next_known(&mut self) -> Option<KeysReply> {
-        let (items, mut cursors): (Vec<_>, Vec<_>) =
-            self.known_keys.as_mut()?.take(self.page_size as usize).unzip();
+        let (items, mut cursors): (Vec<_>, Vec<_>) = self
+            .known_keys
+            .as_mut()?
+            .take(self.page_size as usize)
+            .unzip();
         self.known_keys.take_if(|_| items.is_empty());
         Some(KeysReply {
             items,
@@ -174,7 +177,11 @@ impl<'a> BucketScan<'a> {
         if self.lists_values {
             keys = raw::with_values(keys);
         }
-        let at_once = if self.is_throttled { 1 } else { CONCURRENT_RANGES };
+        let at_once = if self.is_throttled {
+            1
+        } else {
+            CONCURRENT_RANGES
+        };
         listing
             .next(&keys, self.page_size, at_once, reader.backoff())
             .await
@@ -192,13 +199,18 @@ impl<'a> BucketScan<'a> {
         let unchanged = unchanged.collect();
         let read = self.reader.read(page, unchanged).await?;
         self.is_throttled = read.time_share < TIME_SHARE_FULL;
-        let bytes: u64 = read.summaries.iter().map(|(_, summary)| summary.bytes).sum();
+        let bytes: u64 = read
+            .summaries
+            .iter()
+            .map(|(_, summary)| summary.bytes)
+            .sum();
         if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
             self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.summaries.len();
             let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
-            self.page_size = (u32::try_from(limit).unwrap_or(1) * read.time_share / TIME_SHARE_FULL).max(1);
+            self.page_size =
+                (u32::try_from(limit).unwrap_or(1) * read.time_share / TIME_SHARE_FULL).max(1);
         }
         if self.is_throttled {
             let pause = began.elapsed() * (TIME_SHARE_FULL - read.time_share) / read.time_share;
@@ -280,7 +292,10 @@ impl<'a> ValueReader<'a> {
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
         let mut results = self.get_all(&page.items, pending).await?;
-        let shares = results.values().flatten().filter_map(|got| got.background_share);
+        let shares = results
+            .values()
+            .flatten()
+            .filter_map(|got| got.background_share);
         let mut read = ValuePage {
             time_share: shares
                 .chain(page.background_share)
@@ -336,7 +351,10 @@ impl<'a> ValueReader<'a> {
 
 /// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
 pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
-    bucket.id.map(BucketId).ok_or_else(Failure::unexpected_response)
+    bucket
+        .id
+        .map(BucketId)
+        .ok_or_else(Failure::unexpected_response)
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.

@@ -74,7 +74,10 @@ impl RestoreStart {
                 backoff.on_error(error.into()).await?;
             } else if let now_ms @ 1.. = raw::cluster_time_ms(client) {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
-                return Ok(Self { cluster_ms: ms, instant: at });
+                return Ok(Self {
+                    cluster_ms: ms,
+                    instant: at,
+                });
             } else {
                 let message = "the nodes have not synchronized with cluster time yet; nothing was \
                     written. A majority of the nodes must be up: check quorate cluster status, \
@@ -162,7 +165,10 @@ impl RecordWriter {
                 .is_some_and(|at_ms| !(1..at_ms).contains(&raw::cluster_time_ms(&self.client)))
         };
         // Any writer may import, and one restore request would get a whole page denied.
-        let is_import = matches!(self.purpose, WritePurpose::Import | WritePurpose::ImportExport);
+        let is_import = matches!(
+            self.purpose,
+            WritePurpose::Import | WritePurpose::ImportExport
+        );
         if is_import && self.uses_restore_request(record)
             || record.siblings.iter().any(may_have_expired)
         {
@@ -214,7 +220,12 @@ impl RecordWriter {
             } else {
                 (RecordResult::Added, None)
             };
-            if self.dry_run || matches!(outcome, RecordResult::Identical | RecordResult::KeptExisting) {
+            if self.dry_run
+                || matches!(
+                    outcome,
+                    RecordResult::Identical | RecordResult::KeptExisting
+                )
+            {
                 return Ok(outcome);
             }
             let Err(failure) = self

@@ -254,7 +254,8 @@ fn listen(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
     thread::Builder::new().spawn(move || {
         let lines = BufReader::new(pipe).lines();
         let received = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
-        received.chain([Event::Stop])
+        received
+            .chain([Event::Stop])
             .try_for_each(|event| sender.send(event))
     })?;
     Ok(events)

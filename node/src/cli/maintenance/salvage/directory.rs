@@ -218,7 +218,9 @@ fn read(
                 };
                 page.push(quarantine_row(name, &key, &copies, since_ms));
             }
-            Destination::Skipped(name) => *report.skipped_buckets.entry(name.clone()).or_default() += 1,
+            Destination::Skipped(name) => {
+                *report.skipped_buckets.entry(name.clone()).or_default() += 1
+            }
             Destination::Unselected => {}
         }
         if page.len() == PAGE_ROWS || page.iter().map(|row| row.bytes).sum::<u64>() >= PAGE_BYTES {
@@ -298,8 +300,11 @@ impl BucketSelection {
         let row = store
             .rows(Table::Meta)
             .find(|(key, _)| key == META_IDENTITY_KEY);
-        let identity = row
-            .and_then(|(_, values)| values.iter().find_map(|bytes| Identity::from_bytes(bytes).ok()));
+        let identity = row.and_then(|(_, values)| {
+            values
+                .iter()
+                .find_map(|bytes| Identity::from_bytes(bytes).ok())
+        });
         match identity.map(|identity| format!("{:032x}", identity.cluster)) {
             Some(found) if found != self.cluster_id => Err(Failure::usage(format!(
                 "the store belongs to cluster {found}, not to {}; nothing was restored. Connect to a \
@@ -346,7 +351,9 @@ impl BucketSelection {
                 && mode.is_none_or(|mode| mode == info.mode)
         });
         match namesake {
-            Some(info) if self.bucket.is_some() => return Destination::Bucket(name, Some(info.mode)),
+            Some(info) if self.bucket.is_some() => {
+                return Destination::Bucket(name, Some(info.mode));
+            }
             Some(_) => report.unconfirmed_buckets.push(name.clone()),
             None => {
                 let options = stored

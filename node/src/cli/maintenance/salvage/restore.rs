@@ -160,6 +160,8 @@ async fn put_document(
         at_ms -= 1;
     }
     // Readers see the date of the last write, which should be a true one.
-    raw::write(put("{}".into())).await.map_err(raw::error_body)?;
+    raw::write(put("{}".into()))
+        .await
+        .map_err(raw::error_body)?;
     Ok(())
 }

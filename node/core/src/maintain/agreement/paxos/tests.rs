@@ -81,7 +81,8 @@ impl PaxosModel {
         });
         let ballot = proposer.begin_ballot();
         for voter in 0..3 {
-            self.network.push((voter, PaxosMessage::Prepare(at, ballot)));
+            self.network
+                .push((voter, PaxosMessage::Prepare(at, ballot)));
         }
     }
 

@@ -32,7 +32,7 @@ use crate::{
         derived_tables::{DerivedTable, MaintenanceStep, Trigger},
         governor::BackgroundJob,
     },
-    storage::{ScanBounds, RecordKey, ScanResult, Table, Write, gap::RecordLoss, merkle_format},
+    storage::{RecordKey, ScanBounds, ScanResult, Table, Write, gap::RecordLoss, merkle_format},
 };
 
 /// The most records or sections in one step of the background work.
@@ -97,7 +97,13 @@ fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
 fn scan_through(first: Bytes, end: &RecordKey) -> MaintenanceStep {
     let bounds = ScanBounds::new(first, successor(&end.store_key()), PAGE_ITEMS, PAGE_BYTES);
     let only = Some(end.bucket);
-    MaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..bounds })
+    MaintenanceStep::Scan(
+        Table::Objects,
+        ScanBounds {
+            only_bucket: only,
+            ..bounds
+        },
+    )
 }
 
 impl Sections {
@@ -123,7 +129,9 @@ impl Sections {
     pub(crate) fn section_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
-        let (end, section) = later.next().filter(|(end, _)| is_same_collection(start, end))?;
+        let (end, section) = later
+            .next()
+            .filter(|(end, _)| is_same_collection(start, end))?;
         Some((end, section.hash?))
     }
 
@@ -231,8 +239,13 @@ impl Sections {
         };
         if matches!(old, LocalRecord::Unreadable) {
             self.invalidate_hash(end);
-        } else if let Some(Section { hash: Some(section_hash), .. }) = self.by_end.get_mut(&end) {
-            let [old, new] = [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
+        } else if let Some(Section {
+            hash: Some(section_hash),
+            ..
+        }) = self.by_end.get_mut(&end)
+        {
+            let [old, new] =
+                [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
             *section_hash = section_hash.wrapping_add(new).wrapping_sub(old);
         }
     }
@@ -277,8 +290,10 @@ impl Sections {
                 continue;
             };
             let before = self.boundary_before(&end).map(|start| &start.key);
-            let known = known.filter(|(start, _)| self.trusts_stored_hashes && before == Some(start));
-            self.mark_dirty(end.deep_copy()).hash = known.as_ref().map(|(_, section_hash)| *section_hash);
+            let known =
+                known.filter(|(start, _)| self.trusts_stored_hashes && before == Some(start));
+            self.mark_dirty(end.deep_copy()).hash =
+                known.as_ref().map(|(_, section_hash)| *section_hash);
             if known.is_some() {
                 self.unsaved.remove(&end);
             }
@@ -339,7 +354,10 @@ impl Sections {
         };
         for (store_key, value) in items {
             if let Some(key) = RecordKey::parse(store_key) {
-                section_hash = section_hash.wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
+                section_hash = section_hash.wrapping_add(
+                    self.hasher
+                        .hash_record(&key, &LocalRecord::decode(&key, value)),
+                );
             }
         }
         let end_key = end.store_key();
@@ -386,9 +404,18 @@ impl DerivedTable for Sections {
         None
     }
 
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
-        self.advance(trigger)
-            .unwrap_or_else(|| MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::AntiEntropy, busy)))
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        busy: Duration,
+    ) -> MaintenanceStep {
+        self.advance(trigger).unwrap_or_else(|| {
+            MaintenanceStep::Wait(
+                cx.governor
+                    .pause_after_step(BackgroundJob::AntiEntropy, busy),
+            )
+        })
     }
 }
 

@@ -14,8 +14,8 @@
 //! A corrupt record contributes a hash unique to this node, so that its leaf differs from every peer's.
 //! A leaf whose sum is uncertain is scanned again.
 
-mod persistence;
 mod persisted_hashes;
+mod persistence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ use crate::{
     model::{key::successor, versions::ContextKey},
     replica::{LocalRecord, RecordChange, Replica, merkle_hash::RecordHasher},
     storage::{
-        ScanBounds, Command, RecordKey, ScanResult, Table, IoId,
+        Command, IoId, RecordKey, ScanBounds, ScanResult, Table,
         merkle_trie::{Depth, LeafRange, MerkleTrie},
     },
 };
@@ -88,7 +88,10 @@ enum ScanProgress {
     /// The scan searches for damage. This store command reads the next page.
     Bisecting(Command),
     /// The scan has read all leaves below `end`, except the leaf `unreadable_leaf`, which the store could not list.
-    Finished { end: u32, unreadable_leaf: Option<u32> },
+    Finished {
+        end: u32,
+        unreadable_leaf: Option<u32>,
+    },
 }
 
 impl TreeScan {
@@ -99,7 +102,9 @@ impl TreeScan {
             return true;
         }
         match &mut self.partial_leaf {
-            Some((last, hashes)) if record_key <= last && !self.scanned_hashes.contains_key(record_key) => {
+            Some((last, hashes))
+                if record_key <= last && !self.scanned_hashes.contains_key(record_key) =>
+            {
                 let leaf_hash = hashes.entry(record_key.bucket).or_default();
                 *leaf_hash = leaf_hash.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
                 old.is_some()
@@ -121,7 +126,10 @@ impl TreeScan {
                     .as_ref()
                     .map_or_else(|| self.depth.leaves(), |key| self.depth.leaf_of(key.token));
                 let Some(key) = key.filter(|_| end == self.span.first) else {
-                    return ScanProgress::Finished { end, unreadable_leaf: None };
+                    return ScanProgress::Finished {
+                        end,
+                        unreadable_leaf: None,
+                    };
                 };
                 self.start = successor(last);
                 return ScanProgress::Paused(key);
@@ -133,7 +141,10 @@ impl TreeScan {
             (Some(_) | None, None) if items.is_ok() && !more => {
                 let end = self.span.end;
                 let unreadable_leaf = None;
-                return ScanProgress::Finished { end, unreadable_leaf };
+                return ScanProgress::Finished {
+                    end,
+                    unreadable_leaf,
+                };
             }
             // The page contains damage at an unknown place. Find the damaged leaf by binary search:
             // list the first half of the span, and see whether that fails too.
@@ -150,7 +161,10 @@ impl TreeScan {
         if search.end - search.first == 1 {
             let end = search.end;
             let unreadable_leaf = Some(search.first);
-            return ScanProgress::Finished { end, unreadable_leaf };
+            return ScanProgress::Finished {
+                end,
+                unreadable_leaf,
+            };
         }
         let before = LeafRange {
             end: middle(search),
@@ -445,7 +459,10 @@ impl MerkleForest {
                 let end = first + 1;
                 (reason, LeafRange { first, end })
             }
-            None if !self.is_built() => (ScanReason::InitialBuild, self.limit_scan_span(all(self.built_until))),
+            None if !self.is_built() => (
+                ScanReason::InitialBuild,
+                self.limit_scan_span(all(self.built_until)),
+            ),
             None if audit => (ScanReason::Audit, all(self.audit_cursor)),
             None => return None,
         };
@@ -511,7 +528,10 @@ impl MerkleForest {
                 self.scan = Some(active);
                 return findings;
             }
-            ScanProgress::Finished { end, unreadable_leaf } => (end, unreadable_leaf),
+            ScanProgress::Finished {
+                end,
+                unreadable_leaf,
+            } => (end, unreadable_leaf),
         };
         let span = LeafRange {
             first: active.span.first,
@@ -531,8 +551,8 @@ impl MerkleForest {
                 self.audit_cursor = end % self.depth.leaves();
             }
         }
-        findings.is_pass_complete =
-            end == self.depth.leaves() && matches!(reason, ScanReason::InitialBuild | ScanReason::Audit);
+        findings.is_pass_complete = end == self.depth.leaves()
+            && matches!(reason, ScanReason::InitialBuild | ScanReason::Audit);
         let was_suspect = matches!(reason, ScanReason::InitialBuild | ScanReason::SuspectHash);
         findings.suspect_span = (was_suspect || findings.corrected_leaves > 0).then_some(span);
         self.unhashed_leaves.remove_span(span);
@@ -558,9 +578,14 @@ impl MerkleForest {
             scan.scanned_hashes.insert(record_key, hash);
             return;
         }
-        let is_single = matches!(scan.reason, ScanReason::MissingHash | ScanReason::SuspectHash);
+        let is_single = matches!(
+            scan.reason,
+            ScanReason::MissingHash | ScanReason::SuspectHash
+        );
         if !is_single {
-            findings.records.push((record_key.clone(), local_state.clone()));
+            findings
+                .records
+                .push((record_key.clone(), local_state.clone()));
         }
         if !is_single && local_state.is_suspect() {
             findings.corrupt_keys.push(record_key.clone());
@@ -609,7 +634,11 @@ impl MerkleForest {
             },
             replica,
         );
-        let mut hashes = scan.partial_leaf.take().map(|(_, hashes)| hashes).unwrap_or_default();
+        let mut hashes = scan
+            .partial_leaf
+            .take()
+            .map(|(_, hashes)| hashes)
+            .unwrap_or_default();
         for (record_key, hash) in states
             .into_iter()
             .filter(|(record_key, _)| *record_key <= last)
@@ -642,7 +671,10 @@ impl MerkleForest {
         let depth = self.depth;
         let states = states
             .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
-        let partial_leaf = active.partial_leaf.into_iter().flat_map(|(_, hashes)| hashes);
+        let partial_leaf = active
+            .partial_leaf
+            .into_iter()
+            .flat_map(|(_, hashes)| hashes);
         let partial_leaf = partial_leaf.map(|(bucket, leaf_hash)| (span.first, bucket, leaf_hash));
         let mut hashes: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
         for (leaf, bucket, hash) in states.chain(partial_leaf) {
@@ -675,7 +707,11 @@ impl MerkleForest {
                 .filter(|leaf| !expected.contains_key(leaf))
                 .collect();
             let gone = gone.into_iter().map(|leaf| (leaf, 0));
-            for (leaf, leaf_hash) in expected.iter().map(|(leaf, leaf_hash)| (*leaf, *leaf_hash)).chain(gone) {
+            for (leaf, leaf_hash) in expected
+                .iter()
+                .map(|(leaf, leaf_hash)| (*leaf, *leaf_hash))
+                .chain(gone)
+            {
                 if trie.leaf(leaf) != leaf_hash {
                     wrong += 1;
                     trie.set(leaf, leaf_hash);
@@ -717,8 +753,9 @@ impl MerkleForest {
             let ours = self.tries.get(placement).unwrap_or(&empty);
             let expected = expected.get(placement).unwrap_or(&empty);
             let mut leaves = ours.nonzero_leaves(all).chain(expected.nonzero_leaves(all));
-            let is_wrong =
-                |leaf| ours.leaf(leaf) != expected.leaf(leaf) && !self.unhashed_leaves.contains(leaf);
+            let is_wrong = |leaf| {
+                ours.leaf(leaf) != expected.leaf(leaf) && !self.unhashed_leaves.contains(leaf)
+            };
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
             let actual = ours.leaf(leaf);
             let correct = expected.leaf(leaf);

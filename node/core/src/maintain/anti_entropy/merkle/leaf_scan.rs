@@ -14,7 +14,7 @@ use crate::{
     message::anti_entropy::{ASK_SUBRANGES_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
     replica::{LocalRecord, merkle_hash::RecordHasher},
-    storage::{ScanBounds, Command, RecordKey, ScanResult, Table, IoId, merkle_trie::Depth},
+    storage::{Command, IoId, RecordKey, ScanBounds, ScanResult, Table, merkle_trie::Depth},
 };
 
 /// The most leaves that one page covers.
@@ -229,7 +229,9 @@ impl LeafScan {
         let (records, bytes) = self.hashed_totals;
         match self.mode {
             LeafScanMode::Keys(max) => max <= self.entries.len(),
-            LeafScanMode::OwnSubranges(_) => ASK_SUBRANGES_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes,
+            LeafScanMode::OwnSubranges(_) => {
+                ASK_SUBRANGES_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes
+            }
             // This node may have far more records in these chunks. Their sums then differ anyway.
             LeafScanMode::PeerSubranges(_, each) => {
                 2 * ASK_SUBRANGES_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
@@ -281,7 +283,9 @@ impl LeafScan {
             self.corrupt_keys.push(record_key.clone());
         }
         let summary = match &local_state {
-            LocalRecord::Present(stored) if stored.record.version_set.version_vector().is_empty() => {
+            LocalRecord::Present(stored)
+                if stored.record.version_set.version_vector().is_empty() =>
+            {
                 return;
             }
             LocalRecord::Present(stored) => RecordSummary::Record {
@@ -291,7 +295,10 @@ impl LeafScan {
             LocalRecord::Absent => return,
             LocalRecord::Unreadable => RecordSummary::Unreadable,
         };
-        self.entries.push(LeafKey { record_key, summary });
+        self.entries.push(LeafKey {
+            record_key,
+            summary,
+        });
     }
 
     /// Adds a record to its chunk.
@@ -317,7 +324,8 @@ impl LeafScan {
     }
 
     fn close_subrange(&mut self, end: Option<RecordKey>) {
-        self.subranges.push((end, std::mem::take(&mut self.subrange_hash)));
+        self.subranges
+            .push((end, std::mem::take(&mut self.subrange_hash)));
     }
 }
 
@@ -483,7 +491,10 @@ mod tests {
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
-        let sections = Sections::new(RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1)), 1);
+        let sections = Sections::new(
+            RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1)),
+            1,
+        );
         let range = KeyRange::default();
         let mode = LeafScanMode::Keys(usize::MAX);
         let (mut scan, mut next) = LeafScan::start(

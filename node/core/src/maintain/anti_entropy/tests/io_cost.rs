@@ -26,7 +26,9 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
         records: records.collect(),
     };
     fixture.receive(2, Message::Tree { id, body });
-    assert!(take_tree_messages(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 }))));
+    assert!(
+        take_tree_messages(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 })))
+    );
 }
 
 #[test]

@@ -13,14 +13,14 @@ use crate::{
     effect::{notice::Notice, outbox::ScanPurpose},
     message::range::PAGE_BYTES,
     model::key::successor,
-    replica::{Caller, JobResult, LocalRecord, Job, OpHandle},
+    replica::{Caller, Job, JobResult, LocalRecord, OpHandle},
     runtime::{
         context::Cx,
         derived_tables::BACKOFF,
         operation::{Flow, Input, Operation},
     },
     storage::{
-        ScanBounds, Command, RecordKey, Table,
+        Command, RecordKey, ScanBounds, Table,
         gap::{Gap, in_gaps},
         scan::StoreRange,
     },

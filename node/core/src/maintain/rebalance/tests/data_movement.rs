@@ -94,7 +94,11 @@ fn down_source_does_not_block_other_transfers() {
 
 /// Returns how many records the node says it has already.
 fn claimed_count(pull: &SentRead) -> usize {
-    let RangeKind::Transfer { existing_hashes: hashes, .. } = &pull.request.kind else {
+    let RangeKind::Transfer {
+        existing_hashes: hashes,
+        ..
+    } = &pull.request.kind
+    else {
         panic!("no transfer: {pull:?}")
     };
     hashes.len()
@@ -232,7 +236,10 @@ fn newer_epoch_message_waits_for_config() {
     let key = fixture.key(true);
     replicate(&mut fixture, &key, config.epoch);
     assert_eq!(acknowledged(&mut fixture), None);
-    assert_eq!(take_ring_messages(&mut fixture), [(node(2), RingMessage::FetchConfig)]);
+    assert_eq!(
+        take_ring_messages(&mut fixture),
+        [(node(2), RingMessage::FetchConfig)]
+    );
     fixture.adopt(&config);
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
@@ -304,7 +311,12 @@ fn returning_owner_refetches_record_with_pending_delete() {
     let mut claimed = Vec::new();
     for _ in 0..20 {
         for pull in fixture.take_range_reads() {
-            claimed.extend(pull.request.keys.contains(&store_key).then(|| claimed_count(&pull)));
+            claimed.extend(
+                pull.request
+                    .keys
+                    .contains(&store_key)
+                    .then(|| claimed_count(&pull)),
+            );
             fixture.send_page(&pull, Ok(transfer_page(Vec::new())));
         }
         fixture.advance_ms(300);
@@ -352,7 +364,9 @@ fn new_owner_adopts_gc_epochs_of_old_owners() {
 fn ring_status_shows_health_condition_of_stuck_member() {
     let mut fixture = Fixture::new(3);
     let hanging = Some(ConditionKind::DiskHanging);
-    send_progress(&mut fixture, 3, |progress| progress.blocking_condition = hanging);
+    send_progress(&mut fixture, 3, |progress| {
+        progress.blocking_condition = hanging
+    });
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     let condition = |fixture: &mut Fixture| {
         let request = fixture.ring_request(RingRequest::Transfers);

@@ -44,7 +44,10 @@ fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage
 }
 
 /// The value that the node proposes after a promise of `n2`.
-fn proposed_after_promise(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
+fn proposed_after_promise(
+    fixture: &mut Fixture,
+    promise: Option<(Ballot, Bytes)>,
+) -> ClusterConfig {
     let epoch = next_epoch(fixture);
     let ballot = last_ballot(fixture);
     let vote = Vote::Promise(promise);
@@ -113,7 +116,11 @@ fn proposer_adopts_previously_accepted_value() {
     let accepted = Some((ballot(1), leave.to_bytes().into()));
     assert_eq!(proposed_after_promise(&mut fixture, accepted), leave);
     fixture.adopt(&leave);
-    assert_eq!(fixture.error_code(request), "conflict", "another change has won");
+    assert_eq!(
+        fixture.error_code(request),
+        "conflict",
+        "another change has won"
+    );
 }
 
 #[test]

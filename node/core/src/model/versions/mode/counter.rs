@@ -10,25 +10,26 @@
 //! whoever shows it to a client takes it from [`VersionSet::visible_at`].
 
 mod compaction;
+pub(super) mod expiry;
 pub(in crate::model::versions) mod state;
 #[cfg(test)]
 mod tests;
-pub(super) mod expiry;
 
 use quorate_ring::NodeUuid;
 use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
 pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
-    state::{
-        AckState, CompactedBase, Counter, CounterRejection, DUPLICATES_MAX, IncrementCopies, WindowEnd, CompactionRound,
-        Increment, RecentIncrement, CounterContext, Shard, ShardTotal, WindowSums,
-    },
     expiry::WindowLifetime,
+    state::{
+        AckState, CompactedBase, CompactionRound, Counter, CounterContext, CounterRejection,
+        DUPLICATES_MAX, Increment, IncrementCopies, RecentIncrement, Shard, ShardTotal, WindowEnd,
+        WindowSums,
+    },
 };
 use super::interface::{
-    BucketRules, RecordCompaction, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
-    bucket_error, parse_amount, unsupported_update,
+    BucketRules, Protocol, RecordCompaction, RecordRules, RetryHandling, TtlStart, WriteEffect,
+    WriteRules, bucket_error, parse_amount, unsupported_update,
 };
 use crate::model::versions::{
     context::{Context, short_hash},
@@ -61,7 +62,10 @@ pub(super) const INCREMENT_RULES: WriteRules = WriteRules {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
+fn effect_of_request(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<WriteEffect, ErrorBody> {
     match request.update {
         UpdateKind::Increment => {
             check_options(bucket, request)?;
@@ -90,7 +94,8 @@ fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<Writ
 
 fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), ErrorBody> {
     let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
-    let creates = request.update == UpdateKind::Increment && request.condition == Condition::IfAbsent;
+    let creates =
+        request.update == UpdateKind::Increment && request.condition == Condition::IfAbsent;
     if has_ttl && !creates {
         let why = "has counters, which take their ttl from the bucket; only an increment with \
                    if-absent can have its own";

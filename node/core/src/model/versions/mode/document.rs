@@ -29,14 +29,14 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
     edit::{Edit, EditKind, OVERSIZE_FIELDS_MAX},
-    state::{Content, Field, SeenWrites, RequestTag},
+    state::{Content, Field, RequestTag, SeenWrites},
     view::{DocumentSize, View},
 };
 pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflicts::ConflictList;
 use super::interface::{
-    BucketRules, WriteEffect, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
-    unsupported_update,
+    BucketRules, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect,
+    WriteRules, unsupported_update,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, Object},
@@ -78,11 +78,16 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
     }
 }
 
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
+fn effect_of_request(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<WriteEffect, ErrorBody> {
     let lacks_context = request.context.is_none();
     let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.ttl_ms != 0;
     let (kind, sets_expiry, removes) = match (request.update, &request.value) {
-        (UpdateKind::Set, None) if lacks_context && !request.blind => (EditKind::NoOpDelete, false, false),
+        (UpdateKind::Set, None) if lacks_context && !request.blind => {
+            (EditKind::NoOpDelete, false, false)
+        }
         (UpdateKind::Set, None) => (EditKind::Delete, false, true),
         (UpdateKind::Set, Some(value)) => {
             json::parse_with_limit(
@@ -135,7 +140,9 @@ impl RecordRules for Document {
     }
 
     fn find_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
-        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
+        set.recent_ops
+            .find(op.hash())
+            .map(|known| known.request_hash)
     }
 
     fn context(&self, set: &VersionSet) -> Context {
@@ -152,7 +159,8 @@ impl RecordRules for Document {
 
     /// A delete leaves no dot, so this also compares what the writer was shown.
     fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
-        let is_same = || !set.is_all_tombstones() && context.field_hashes == View::of(self).hashes();
+        let is_same =
+            || !set.is_all_tombstones() && context.field_hashes == View::of(self).hashes();
         !self.has_edit(|dot| !context.vector.covers(dot)) && (context.values_hash == 0 || is_same())
     }
 
@@ -193,7 +201,11 @@ impl Document {
     fn version(&self) -> (Dot, Sibling) {
         let view = View::of(self);
         let value = view.render();
-        let writes = self.root.entries.iter().filter(|entry| !entry.is_superseded);
+        let writes = self
+            .root
+            .entries
+            .iter()
+            .filter(|entry| !entry.is_superseded);
         let dot = Dot {
             actor: Actor {
                 uuid: NodeUuid::ANY,

@@ -7,8 +7,8 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, UpdateKind, WriteRequest};
 use super::{
     conflicts::ConflictList,
     counter::{
-        state::{Counter, WindowEnd},
         expiry::IncrementArgs,
+        state::{Counter, WindowEnd},
     },
     document::edit::Edit,
     restore::payload::RestorePayload,
@@ -219,7 +219,9 @@ pub(crate) trait RecordRules {
         if let Some((_, live)) = set.siblings().find(|(_, sibling)| sibling.op == op) {
             return Some(short_hash(live.request_hash));
         }
-        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
+        set.recent_ops
+            .find(op.hash())
+            .map(|known| known.request_hash)
     }
 
     fn may_have_evicted_op(&self, set: &VersionSet, op: DatedOp) -> bool {
@@ -311,7 +313,9 @@ pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> Err
         }
         UpdateKind::Patch => "does not support patches: a patch needs the mode document or strong",
         UpdateKind::Add => "does not support sets: use a sorted bucket with the mode siblings",
-        UpdateKind::Set | UpdateKind::Renew => "has a mode that does not support this kind of write",
+        UpdateKind::Set | UpdateKind::Renew => {
+            "has a mode that does not support this kind of write"
+        }
     };
     bucket_error(bucket, why)
 }

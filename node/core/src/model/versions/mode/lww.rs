@@ -10,15 +10,15 @@ use std::{cmp::Ordering, mem};
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteRequest};
 
 use super::interface::{
-    BucketRules, WriteEffect, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteRules,
-    bucket_error, unsupported_update,
+    BucketRules, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect,
+    WriteRules, bucket_error, unsupported_update,
 };
 use crate::model::versions::{
-    write_checks::{WriteChecks, Rejection},
     dot::Dot,
     dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     timestamp::HlcTimestamp,
     version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
+    write_checks::{Rejection, WriteChecks},
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
@@ -48,7 +48,10 @@ impl RecordRules for Lww {}
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
+fn effect_of_request(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<WriteEffect, ErrorBody> {
     match request.update {
         UpdateKind::Set | UpdateKind::Add => Ok(WriteEffect::Overwrite),
         UpdateKind::Renew => Err(bucket_error(
@@ -73,14 +76,18 @@ pub(crate) fn put(
 impl VersionWrite {
     /// True if a second copy of this write can do no harm, because its timestamp is not above the first's.
     pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
-        self.timestamp.is_some_and(|at| Some(at.ms()) <= self.sent_ms)
+        self.timestamp
+            .is_some_and(|at| Some(at.ms()) <= self.sent_ms)
     }
 
     /// Returns the timestamp under which this write enters `local`, if it has one.
     ///
     /// That is above everything that the writer has read. A first attempt is also above the local version. A
     /// retry is not: it could then replace a version that has superseded its first attempt.
-    pub(in crate::model::versions) fn effective_timestamp(&self, local: &VersionSet) -> Option<HlcTimestamp> {
+    pub(in crate::model::versions) fn effective_timestamp(
+        &self,
+        local: &VersionSet,
+    ) -> Option<HlcTimestamp> {
         let own = self.timestamp?;
         let before = if self.retry.keeps_timestamp() {
             self.context.timestamp

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, Limit, Mode, Restore, WriteRequest};
 use xxhash_rust::xxh3::Xxh3;
 
-pub(crate) use self::payload::{RestorePayload, RestoreAs};
+pub(crate) use self::payload::{RestoreAs, RestorePayload};
 use super::{
     counter::{IncrementArgs, WindowEnd, WindowLifetime},
     document::{
@@ -26,13 +26,13 @@ use super::{
 use crate::model::{
     json,
     versions::{
-        write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::{Dot, OpId},
         dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
         retry::RetryStatus,
         timestamp::HlcTimestamp,
         version_set::{Sibling, VersionSet},
+        write_checks::{Precondition, Rejection, WriteChecks},
     },
 };
 
@@ -78,7 +78,9 @@ impl RestorePayload {
             Mode::Siblings | Mode::Lww | Mode::Strong => RestoreAs::Versions,
             Mode::Counter => RestoreAs::Counter(IncrementArgs {
                 amount: parse_amount(request)?,
-                lifetime: WindowLifetime::Until(request.expires_at_ms.map_or(WindowEnd::NEVER, WindowEnd)),
+                lifetime: WindowLifetime::Until(
+                    request.expires_at_ms.map_or(WindowEnd::NEVER, WindowEnd),
+                ),
             }),
             Mode::Document => RestoreAs::Document(json::conflict_layers(&restore.conflicts)?),
         };
@@ -93,7 +95,12 @@ impl RestorePayload {
     }
 
     /// Derives the operation id. `request_hash` covers the first value and the context.
-    pub(crate) fn derive_op_id(&self, request_hash: u64, expires_at_ms: Option<u64>, issued_ms: u64) -> OpId {
+    pub(crate) fn derive_op_id(
+        &self,
+        request_hash: u64,
+        expires_at_ms: Option<u64>,
+        issued_ms: u64,
+    ) -> OpId {
         let parts = (
             expires_at_ms,
             issued_ms / OP_ID_PERIOD_MS,

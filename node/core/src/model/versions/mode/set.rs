@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use super::siblings::{apply_checked_write, check_siblings};
 use crate::model::versions::{
-    write_checks::{WriteChecks, Rejection},
     dot::{Dot, OpId},
     dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite},
     version_set::{Sibling, VersionSet},
+    write_checks::{Rejection, WriteChecks},
 };
 
 /// A member keeps its newest adds, this many. An older add is lost only if removes have seen all of these,
@@ -96,7 +96,8 @@ impl VersionSet {
         let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
         // The latest add sets the member's ttl.
         replaced.extend(adds.into_iter().filter(|(_, existing)| {
-            let is_earlier = existing.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+            let is_earlier =
+                existing.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms

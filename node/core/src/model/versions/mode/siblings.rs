@@ -20,14 +20,14 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
 use super::interface::{
-    BucketRules, WriteEffect, Protocol, RecordRules, RetryHandling, TtlStart, unsupported_update,
+    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect, unsupported_update,
 };
 use crate::model::versions::{
-    write_checks::{WriteChecks, Rejection},
     context::Context,
     dot::{Dot, OpId},
     dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
+    write_checks::{Rejection, WriteChecks},
 };
 
 impl VersionSet {
@@ -93,7 +93,9 @@ impl VersionSet {
     pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
         self.vector.insert(dot);
-        let index = self.siblings.partition_point(|(existing, _)| *existing < dot);
+        let index = self
+            .siblings
+            .partition_point(|(existing, _)| *existing < dot);
         self.siblings.insert(index, (dot, sibling));
     }
 
@@ -110,7 +112,11 @@ impl VersionSet {
         issued_ms: u64,
         now_ms: u64,
     ) -> bool {
-        let Context { vector, seen_ops: seen, .. } = context;
+        let Context {
+            vector,
+            seen_ops: seen,
+            ..
+        } = context;
         let is_new = self.find_op(op) == Some(0)
             && self.mode == ModeState::Siblings
             && seen.iter().any(|op| !self.recent_ops.contains(op.hash()))
@@ -128,7 +134,11 @@ impl VersionSet {
     /// The most recently expired values stay, as many as `limits` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
     #[must_use]
-    pub(crate) fn without_dead_versions(&self, now_ms: u64, limits: ExpiredValueLimits) -> Option<Self> {
+    pub(crate) fn without_dead_versions(
+        &self,
+        now_ms: u64,
+        limits: ExpiredValueLimits,
+    ) -> Option<Self> {
         let is_dead = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
         let mut dead: Vec<_> = self.siblings.iter().filter(is_dead).collect();
         if dead.is_empty() {
@@ -156,11 +166,17 @@ impl VersionSet {
             return None;
         }
         let mut pruned = self.clone();
-        pruned.siblings
+        pruned
+            .siblings
             .retain(|(dot, _)| superseded.iter().all(|(dropped, _)| dropped != dot));
         for (_, sibling) in superseded {
-            if pruned.siblings.iter().all(|(_, live)| live.op != sibling.op) {
-                pruned.recent_ops
+            if pruned
+                .siblings
+                .iter()
+                .all(|(_, live)| live.op != sibling.op)
+            {
+                pruned
+                    .recent_ops
                     .insert(superseded_op(sibling, sibling.written_at_ms));
             }
         }
@@ -222,7 +238,10 @@ pub(crate) struct ExpiredValueLimits {
     clippy::wildcard_enum_match_arm,
     reason = "a mode refuses each update that it does not name"
 )]
-fn effect_of_request(bucket: &BucketInfo, request: &WriteRequest) -> Result<WriteEffect, ErrorBody> {
+fn effect_of_request(
+    bucket: &BucketInfo,
+    request: &WriteRequest,
+) -> Result<WriteEffect, ErrorBody> {
     match request.update {
         UpdateKind::Set if request.basis == Some(WriteBasis::CopiedExpiry) => {
             Ok(WriteEffect::UpdateSiblings)

@@ -16,9 +16,13 @@ use std::{mem, sync::Arc};
 use bytes::Bytes;
 use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
-pub use self::state::{Ballot, RecordedOp, RECENT_OPS_MIN, OPS_PER_EVICTION, OpOutcome, OpRejection, Round, StrongState};
+pub use self::state::{
+    Ballot, OPS_PER_EVICTION, OpOutcome, OpRejection, RECENT_OPS_MIN, RecordedOp, Round,
+    StrongState,
+};
 use super::interface::{
-    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, bucket_error, invalid, parse_amount,
+    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, bucket_error, invalid,
+    parse_amount,
 };
 use crate::model::{
     json,
@@ -201,7 +205,10 @@ impl VersionSet {
     /// Returns the Paxos ballot under which this state was proposed; `None` unless the key is strong.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
-        let ModeState::Strong { round: timestamp, .. } = self.mode else {
+        let ModeState::Strong {
+            round: timestamp, ..
+        } = self.mode
+        else {
             return None;
         };
         let (dot, _) = self.siblings().next()?;

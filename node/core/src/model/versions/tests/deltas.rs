@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, write};
 use crate::model::versions::{
-    Delta, RetryStatus, HlcTimestamp, VersionSet, receive,
+    Delta, HlcTimestamp, RetryStatus, VersionSet, receive,
     strong::{
         Ballot, Round,
-        apply::{DedupProof, Condition, StrongCommand, Update, VersionFloor, apply},
+        apply::{Condition, DedupProof, StrongCommand, Update, VersionFloor, apply},
     },
 };
 

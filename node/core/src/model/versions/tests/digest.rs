@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{
-    reference_model::{REPLICAS, HistoryStep, CausalModel, faulty_history, retrying_history},
+    reference_model::{CausalModel, HistoryStep, REPLICAS, faulty_history, retrying_history},
     sample,
 };
 use crate::model::versions::{HlcTimestamp, VersionSet};
@@ -87,6 +87,9 @@ fn lww_digest_merge_of_winning_retry_needs_full_read() {
     let first = sample::apply_write(None, &mut one, timestamped(1, 10));
     let replaced = sample::apply_write(Some(&first), &mut one, timestamped(2, 20));
     let again = sample::apply_write(None, &mut two, timestamped(1, 30));
-    assert_eq!(replaced.merged_with_digest(&again.without_values()), Ok(None));
+    assert_eq!(
+        replaced.merged_with_digest(&again.without_values()),
+        Ok(None)
+    );
     assert_matches_full_merge(&again, &replaced);
 }

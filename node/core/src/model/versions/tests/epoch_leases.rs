@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{EPOCH_LEASE, DotAllocator};
+use crate::model::versions::{DotAllocator, EPOCH_LEASE};
 
 #[derive(Clone, Copy, Debug)]
 enum LeaseStep {

@@ -3,8 +3,8 @@
 use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, Context, ApplyOutcome, Dot, DotAllocator, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
-        ReceiveError, NewActorRule, VersionSet, coordinate, receive,
+        Actor, ApplyOutcome, Context, Dot, DotAllocator, NewActorRule, RECENT_MAX, RECENT_MIN,
+        RECENT_WINDOW_MS, ReceiveError, VersionSet, coordinate, receive,
     },
     storage::{
         RecordKey,
@@ -188,14 +188,18 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
     let rule = |local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
-        let ApplyOutcome::NewVersion { rule, dot, .. } = coordinate(local, dot_allocator, next) else {
+        let ApplyOutcome::NewVersion { rule, dot, .. } = coordinate(local, dot_allocator, next)
+        else {
             panic!("the write was not given a dot");
         };
         (rule, dot.actor.epoch, dot.n)
     };
     let none = VersionSet::new();
     assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
-    assert_eq!(rule(None, &mut first, &none), (Some(NewActorRule::Absent), 2, 1));
+    assert_eq!(
+        rule(None, &mut first, &none),
+        (Some(NewActorRule::Absent), 2, 1)
+    );
     assert_eq!(
         rule(Some(&one), &mut first, &two),
         (Some(NewActorRule::LostWrites), 3, 1)
@@ -256,7 +260,11 @@ fn recent_op_ids_are_bounded_by_count_and_age() {
     // Ids are forgotten at folds, so the tail since the last fold comes on top.
     assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.superseded_ops().count()));
     let burst = overwritten(200, 10);
-    assert_eq!(burst.superseded_ops().count(), 199, "all within ten seconds");
+    assert_eq!(
+        burst.superseded_ops().count(),
+        199,
+        "all within ten seconds"
+    );
     let flood = overwritten(5_700, 1);
     let most = RECENT_MAX + crate::model::versions::WRITERS_MAX;
     assert!((most..most + 512).contains(&flood.superseded_ops().count()));

@@ -7,7 +7,12 @@ use crate::model::versions::{DotAllocator, VersionSet};
 
 const EXPIRY_MS: u64 = sample::NOW_MS + 1_000;
 
-fn put_expiring(local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, id: u128, at_ms: u64) -> VersionSet {
+fn put_expiring(
+    local: Option<&VersionSet>,
+    dot_allocator: &mut DotAllocator,
+    id: u128,
+    at_ms: u64,
+) -> VersionSet {
     let mut write = sample::write(id, Some("milk"));
     write.expires_at_ms = Some(at_ms);
     sample::apply_write(local, dot_allocator, write)

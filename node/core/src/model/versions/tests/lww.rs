@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Context, Dot, DotAllocator, RetryStatus, HlcTimestamp, VersionSet, coordinate, receive};
+use crate::model::versions::{
+    Context, Dot, DotAllocator, HlcTimestamp, RetryStatus, VersionSet, coordinate, receive,
+};
 
 const REPLICAS: usize = 3;
 
@@ -152,7 +154,11 @@ fn lww_late_retry_loses_to_newer_write() {
     let old = |repeated| {
         let mut write = sample::write(1, Some("old"));
         write.timestamp = Some(HlcTimestamp::at_ms(10));
-        write.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
+        write.retry = if repeated {
+            RetryStatus::Resent
+        } else {
+            RetryStatus::No
+        };
         write
     };
     let first = sample::apply_write(None, &mut sample::dot_allocator(1), old(false));
@@ -248,5 +254,8 @@ fn lww_retried_write_merges_to_one_valid_version() {
         assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
     let seen_writes = coordinate(Some(&replaced), &mut one, timestamped(1, 40));
-    assert_eq!(seen_writes, crate::model::versions::ApplyOutcome::AlreadyApplied);
+    assert_eq!(
+        seen_writes,
+        crate::model::versions::ApplyOutcome::AlreadyApplied
+    );
 }

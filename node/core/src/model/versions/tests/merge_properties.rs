@@ -2,7 +2,9 @@
 
 use proptest::prelude::*;
 
-use super::reference_model::{REPLICAS, CausalModel, faulty_history, id_reuse_history, retrying_history};
+use super::reference_model::{
+    CausalModel, REPLICAS, faulty_history, id_reuse_history, retrying_history,
+};
 use crate::{
     model::versions::VersionSet,
     storage::{

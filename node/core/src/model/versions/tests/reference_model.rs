@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::sample;
 use crate::model::versions::{
-    Context, ApplyOutcome, Delta, EPOCH_LEASE, DotAllocator, OpId, Sibling, VersionSet, coordinate,
+    ApplyOutcome, Context, Delta, DotAllocator, EPOCH_LEASE, OpId, Sibling, VersionSet, coordinate,
     receive,
 };
 
@@ -110,7 +110,9 @@ impl CausalModel {
 
     pub(super) fn step(&mut self, step: HistoryStep) {
         match step {
-            HistoryStep::BlindPut { replica } => self.put(replica, Context::default(), &OpIdSet::new()),
+            HistoryStep::BlindPut { replica } => {
+                self.put(replica, Context::default(), &OpIdSet::new())
+            }
             HistoryStep::Put { replica, client } => {
                 let (context, past) = self.last_read[client].clone();
                 self.put(replica, context, &past);
@@ -131,13 +133,19 @@ impl CausalModel {
                 let uuid = self.allocators[replica].uuid();
                 self.allocators[replica] = DotAllocator::new(uuid, start, start + EPOCH_LEASE);
             }
-            HistoryStep::Retry { replica, writes_ago } => {
+            HistoryStep::Retry {
+                replica,
+                writes_ago,
+            } => {
                 if let Some(first) = self.writes.iter().nth_back(writes_ago) {
                     let (op, context, past) = first.clone();
                     self.apply(replica, op, context, &past);
                 }
             }
-            HistoryStep::ReuseOpId { replica, writes_ago } => {
+            HistoryStep::ReuseOpId {
+                replica,
+                writes_ago,
+            } => {
                 if let Some((op, ..)) = self.writes.iter().nth_back(writes_ago) {
                     self.reuse_op_id(replica, *op);
                 }
@@ -161,13 +169,16 @@ impl CausalModel {
                 self.seen_ops[replica].extend(past);
                 self.seen_ops[replica].insert(op);
                 if let Some(before) = local {
-                    let delta = version_set.delta_since(before, &[&context.seen_ops[..], &[op]].concat());
+                    let delta =
+                        version_set.delta_since(before, &[&context.seen_ops[..], &[op]].concat());
                     self.deltas.push((delta, self.seen_ops[replica].clone()));
                 }
                 self.states[replica] = Some(version_set);
             }
             ApplyOutcome::AlreadyApplied => {
-                let stored = self.states[replica].as_mut().expect("it knows the operation");
+                let stored = self.states[replica]
+                    .as_mut()
+                    .expect("it knows the operation");
                 stored.record_replaced_ops(op, &context, sample::NOW_MS, sample::NOW_MS);
             }
             ApplyOutcome::OpIdReused | ApplyOutcome::TooOld | ApplyOutcome::LeaseExhausted => {
@@ -191,7 +202,8 @@ impl CausalModel {
             return;
         };
         let local = self.states[to].as_ref();
-        let received = receive(local, incoming, &mut self.allocators[to]).expect("no dot is reused");
+        let received =
+            receive(local, incoming, &mut self.allocators[to]).expect("no dot is reused");
         self.states[to] = Some(received.version_set);
         let events = self.seen_ops[from].clone();
         self.seen_ops[to].extend(events);
@@ -206,7 +218,8 @@ impl CausalModel {
         let mut state = delta.partial.clone();
         let local = self.states[to].as_ref();
         if state.complete_delta(&delta.base, local) {
-            let received = receive(local, state, &mut self.allocators[to]).expect("no dot is reused");
+            let received =
+                receive(local, state, &mut self.allocators[to]).expect("no dot is reused");
             let is_empty = |(_, version): (_, &Sibling)| version.value.as_deref() == Some(b"");
             assert!(!received.version_set.siblings().any(is_empty));
             self.states[to] = Some(received.version_set);
@@ -217,8 +230,16 @@ impl CausalModel {
     /// The writes that are live at a replica according to the model.
     pub(super) fn expected_live_ops(&self, replica: usize) -> OpIdSet {
         let seen_ops = &self.seen_ops[replica];
-        let replaced = |op: &OpId| seen_ops.iter().any(|later| self.causal_past[later].contains(op));
-        seen_ops.iter().copied().filter(|op| !replaced(op)).collect()
+        let replaced = |op: &OpId| {
+            seen_ops
+                .iter()
+                .any(|later| self.causal_past[later].contains(op))
+        };
+        seen_ops
+            .iter()
+            .copied()
+            .filter(|op| !replaced(op))
+            .collect()
     }
 
     /// The writes that are live at a replica according to its version set, once for each version.

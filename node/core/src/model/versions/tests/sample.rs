@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Context, ApplyOutcome, Dot, DotAllocator, ModeState, OpHash, OpId, RecentOp, RecentOps, RetryStatus,
-    Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
+    Actor, ApplyOutcome, Context, Dot, DotAllocator, ModeState, OpHash, OpId, RecentOp, RecentOps,
+    RetryStatus, Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -62,7 +62,8 @@ pub(crate) fn apply_write(
     dot_allocator: &mut DotAllocator,
     write: VersionWrite,
 ) -> VersionSet {
-    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(local, dot_allocator, write) else {
+    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(local, dot_allocator, write)
+    else {
         panic!("the write was not given a dot");
     };
     version_set

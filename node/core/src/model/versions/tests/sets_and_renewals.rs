@@ -28,7 +28,12 @@ fn expiries(state: &VersionSet) -> Vec<Option<u64>> {
 }
 
 /// Applies an add. A greater `id` is that of a later one.
-fn add(local: &VersionSet, dot_allocator: &mut DotAllocator, id: u128, end_ms: Option<u64>) -> VersionSet {
+fn add(
+    local: &VersionSet,
+    dot_allocator: &mut DotAllocator,
+    id: u128,
+    end_ms: Option<u64>,
+) -> VersionSet {
     let mut add = sample::write(id, Some(""));
     add.expires_at_ms = end_ms;
     let pruned = local.without_old_adds(&add);
@@ -41,7 +46,12 @@ fn expiring_value(dot_allocator: &mut DotAllocator) -> VersionSet {
     apply_write(None, dot_allocator, write)
 }
 
-fn renew(local: &VersionSet, dot_allocator: &mut DotAllocator, id: u128, end_ms: u64) -> VersionSet {
+fn renew(
+    local: &VersionSet,
+    dot_allocator: &mut DotAllocator,
+    id: u128,
+    end_ms: u64,
+) -> VersionSet {
     let mut write = sample::write(id, None);
     write.expires_at_ms = Some(end_ms);
     let ApplyOutcome::NewVersion {
@@ -62,8 +72,9 @@ fn set_remove_deletes_retried_adds_but_not_unseen_add() {
         (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
     {
         let [mut one, mut other] = [1, 2].map(dot_allocator);
-        let mut near =
-            (0..earlier).fold(VersionSet::new(), |state, id| add(&state, &mut one, id, None));
+        let mut near = (0..earlier).fold(VersionSet::new(), |state, id| {
+            add(&state, &mut one, id, None)
+        });
         let mut far = near.clone();
         if is_unseen {
             far = add(&far, &mut other, 50, None);
@@ -163,7 +174,10 @@ fn renewal_applies_to_duplicate_and_expired_copies() {
         assert!(!delta.partial.complete_delta(&delta.base, Some(&behind)));
     }
     let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
-    assert_eq!(expiries(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);
+    assert_eq!(
+        expiries(&merge_of(&renewed, &shortened)),
+        [Some(NOW_MS + 4)]
+    );
 }
 
 proptest! {

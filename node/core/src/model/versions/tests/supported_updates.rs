@@ -4,7 +4,7 @@ use quorate_wire::{BucketInfo, Mode, UpdateKind, WriteRequest};
 
 use crate::model::versions::{
     counter::{IncrementArgs, WindowEnd, WindowLifetime},
-    mode::{self, WriteEffect, Protocol},
+    mode::{self, Protocol, WriteEffect},
 };
 
 #[test]
@@ -15,10 +15,22 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
     });
     for (mode, update, expected) in [
         (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),
-        (Mode::Siblings, UpdateKind::Add, Ok(WriteEffect::AddSetMember)),
+        (
+            Mode::Siblings,
+            UpdateKind::Add,
+            Ok(WriteEffect::AddSetMember),
+        ),
         (Mode::Siblings, UpdateKind::Renew, Ok(WriteEffect::Renew)),
-        (Mode::Siblings, UpdateKind::Increment, Err("counter or strong")),
-        (Mode::Siblings, UpdateKind::Append, Err("not support append")),
+        (
+            Mode::Siblings,
+            UpdateKind::Increment,
+            Err("counter or strong"),
+        ),
+        (
+            Mode::Siblings,
+            UpdateKind::Append,
+            Err("not support append"),
+        ),
         (Mode::Siblings, UpdateKind::Patch, Err("document or strong")),
         (Mode::Counter, UpdateKind::Patch, Err("document or strong")),
         (Mode::Lww, UpdateKind::Patch, Err("document or strong")),
@@ -28,7 +40,11 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
         (Mode::Lww, UpdateKind::Increment, Err("counter or strong")),
         (Mode::Counter, UpdateKind::Increment, Ok(add_five)),
         (Mode::Counter, UpdateKind::Set, Err("only be incremented")),
-        (Mode::Counter, UpdateKind::Renew, Err("only by an increment")),
+        (
+            Mode::Counter,
+            UpdateKind::Renew,
+            Err("only by an increment"),
+        ),
         (Mode::Counter, UpdateKind::Append, Err("not support append")),
     ] {
         let bucket = BucketInfo {

@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use super::sample::{NOW_MS, apply_write, dot_allocator, put, write};
-use crate::model::versions::{Context, DotAllocator, VersionSet, mode::siblings::ExpiredValueLimits, receive};
+use crate::model::versions::{
+    Context, DotAllocator, VersionSet, mode::siblings::ExpiredValueLimits, receive,
+};
 
 const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
     count: 2,
@@ -14,9 +16,18 @@ const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
 /// a merge between replicas.
 #[derive(Clone, Copy, Debug)]
 enum HistoryStep {
-    Write { at: usize, kind: WriteKind, blind: bool },
-    Read { at: usize },
-    Send { from: usize, to: usize },
+    Write {
+        at: usize,
+        kind: WriteKind,
+        blind: bool,
+    },
+    Read {
+        at: usize,
+    },
+    Send {
+        from: usize,
+        to: usize,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +38,11 @@ enum WriteKind {
 }
 
 fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
-    let kind = prop_oneof![Just(WriteKind::Value), Just(WriteKind::Expired), Just(WriteKind::Delete)];
+    let kind = prop_oneof![
+        Just(WriteKind::Value),
+        Just(WriteKind::Expired),
+        Just(WriteKind::Delete)
+    ];
     let write = (0..3_usize, kind, any::<bool>());
     let step = prop_oneof![
         4 => write.prop_map(|(at, kind, blind)| HistoryStep::Write { at, kind, blind }),

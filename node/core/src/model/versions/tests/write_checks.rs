@@ -4,12 +4,17 @@ use quorate_wire::Limit;
 
 use super::sample::{apply_write, dot_allocator, put, write};
 use crate::model::versions::{
-    WriteChecks, ApplyOutcome, DotAllocator, Precondition, Rejection, HlcTimestamp, VersionSet, VersionWrite,
+    ApplyOutcome, DotAllocator, HlcTimestamp, Precondition, Rejection, VersionSet, VersionWrite,
+    WriteChecks,
     mode::{lww, set, siblings},
 };
 
-type ApplyFn =
-    fn(Option<&VersionSet>, &mut DotAllocator, VersionWrite, &WriteChecks) -> Result<ApplyOutcome, Rejection>;
+type ApplyFn = fn(
+    Option<&VersionSet>,
+    &mut DotAllocator,
+    VersionWrite,
+    &WriteChecks,
+) -> Result<ApplyOutcome, Rejection>;
 
 struct TestWrite {
     apply: ApplyFn,
@@ -106,7 +111,10 @@ fn set_adds_count_as_one_sibling() {
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some(""));
     check(Some(&two), &test_write(3, Some("tea"), false, 2)).unwrap();
     let mut third = test_write(3, Some(""), false, 1);
-    assert_eq!(check(Some(&two), &third), Err(Rejection::TooManySiblings(2)));
+    assert_eq!(
+        check(Some(&two), &third),
+        Err(Rejection::TooManySiblings(2))
+    );
     third.apply = set::add;
     check(Some(&two), &third).unwrap();
 }
@@ -171,7 +179,12 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
         let mut next = test_write(id.into(), Some("tea"), false, 100);
         next.write.context = read.context_at(next.write.now_ms);
         next.write.expires_at_ms = Some(end_ms);
-        let result = apply(Some(local), &mut dot_allocator(id), next.write, &next.admission);
+        let result = apply(
+            Some(local),
+            &mut dot_allocator(id),
+            next.write,
+            &next.admission,
+        );
         let Ok(ApplyOutcome::NewVersion { version_set, .. }) = result else {
             panic!("{result:?}");
         };
@@ -182,7 +195,13 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
     let once = apply(siblings::renewal::renew, &milk, &milk, 2, early);
     let twice = apply(siblings::renewal::renew, &once, &once, 3, late);
     for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {
-        let updated = apply(siblings::renewal::put_keeping_expiry, local, read, 4, copied);
+        let updated = apply(
+            siblings::renewal::put_keeping_expiry,
+            local,
+            read,
+            4,
+            copied,
+        );
         assert_eq!(updated.expires_at_ms(), Some(late));
     }
 }

@@ -61,7 +61,11 @@ impl PartialEq for RecentOps {
 
 impl RecentOps {
     /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
-    pub(crate) fn from_parts(segment: Bytes, tail: Vec<RecentOp>, dedup_horizon_ms: u64) -> Option<Self> {
+    pub(crate) fn from_parts(
+        segment: Bytes,
+        tail: Vec<RecentOp>,
+        dedup_horizon_ms: u64,
+    ) -> Option<Self> {
         let segment = OpIdSegment::decode(segment)?;
         tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
             segment,
@@ -100,7 +104,8 @@ impl RecentOps {
         iter::from_fn(move || {
             let next = tail.peek().map(|entry| entry.op);
             segment.next_if(|entry| Some(entry.op) == next);
-            segment.next_if(|entry| next.is_none_or(|next| entry.op < next))
+            segment
+                .next_if(|entry| next.is_none_or(|next| entry.op < next))
                 .or_else(|| tail.next().copied())
         })
     }
@@ -121,7 +126,8 @@ impl RecentOps {
         let in_segment = self.segment.iter_from(target.op);
         let later = in_segment.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
         let mut entry = later.chain(self.tail.iter().copied());
-        target.at_ms <= self.dedup_horizon_ms || entry.any(|entry| entry.dated_op().subsumes(target))
+        target.at_ms <= self.dedup_horizon_ms
+            || entry.any(|entry| entry.dated_op().subsumes(target))
     }
 
     /// Removes an operation because it has a live version. Returns true if it was listed.
@@ -155,7 +161,8 @@ impl RecentOps {
             self.unpack_segment();
         }
         let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
-        self.dedup_horizon_ms = forgotten.fold(self.dedup_horizon_ms, |at, entry| at.max(entry.at_ms));
+        self.dedup_horizon_ms =
+            forgotten.fold(self.dedup_horizon_ms, |at, entry| at.max(entry.at_ms));
     }
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
@@ -183,7 +190,10 @@ impl RecentOps {
 
     /// Adds one id. Returns true if the list changed.
     pub(crate) fn insert(&mut self, entry: RecentOp) -> bool {
-        match self.tail.binary_search_by(|existing| existing.op.cmp(&entry.op)) {
+        match self
+            .tail
+            .binary_search_by(|existing| existing.op.cmp(&entry.op))
+        {
             Ok(index) => {
                 let existing = &mut self.tail[index];
                 let merged = existing.merged(entry);

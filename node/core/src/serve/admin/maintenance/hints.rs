@@ -11,7 +11,11 @@ pub(super) fn report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
         let holder = cx.cluster.name(node);
-        let Some(HintCounts { complete, by_owner: totals }) = responses.response(node) else {
+        let Some(HintCounts {
+            complete,
+            by_owner: totals,
+        }) = responses.response(node)
+        else {
             reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
             continue;

@@ -45,7 +45,10 @@ pub(super) fn begin(
                 Some(stored) => stored.percent != percent,
                 None => cx.cluster.is_up(*node),
             };
-            let lacking = cx.cluster.names(responses.called_nodes().filter(lacks)).join(", ");
+            let lacking = cx
+                .cluster
+                .names(responses.called_nodes().filter(lacks))
+                .join(", ");
             if lacking.is_empty() {
                 return reply(percent);
             }
@@ -62,5 +65,6 @@ pub(super) fn begin(
 /// Puts a value that has won into force, and stores it.
 pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, continuation: Continuation) {
     cx.governor.transfer_share = share;
-    cx.out.persist(vec![store_transfer_share(share)], continuation);
+    cx.out
+        .persist(vec![store_transfer_share(share)], continuation);
 }

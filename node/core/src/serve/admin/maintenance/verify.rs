@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
-use quorate_wire::{Defect, ReplicaDifference, MaintenanceReply, Response, VerifyPage};
+use quorate_wire::{Defect, MaintenanceReply, ReplicaDifference, Response, VerifyPage};
 
 use crate::{
     message::range::{EpochFence, PageExtra, RangeKind, RangePage, ReadRange, Row},
@@ -20,9 +20,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        scatter_gather::Gather,
         operation::{Flow, Input, Operation},
         resend::ResendTimer,
+        scatter_gather::Gather,
     },
     serve::{
         admin::status,
@@ -111,7 +111,8 @@ impl VerifyOp {
             fence: EpochFence::Off,
             ..ReadRange::new(RangeKind::Inspection, self.keys.clone(), PAGE_ROWS)
         };
-        self.pages.call_all(cx, self.nodes.iter().copied(), &request);
+        self.pages
+            .call_all(cx, self.nodes.iter().copied(), &request);
         self.pages
             .set_timer(cx, ResendTimer::every(cx.limits.status_wait));
     }
@@ -163,8 +164,15 @@ impl VerifyOp {
 
     /// True if the node's page would have a row for this key, if the node had the record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
-        let metadata = self.pages.response(node).and_then(|page| page.extra.as_ref());
-        let Some(PageExtra::Inspection { unreadable_range: unlisted, .. }) = metadata else {
+        let metadata = self
+            .pages
+            .response(node)
+            .and_then(|page| page.extra.as_ref());
+        let Some(PageExtra::Inspection {
+            unreadable_range: unlisted,
+            ..
+        }) = metadata
+        else {
             return false;
         };
         unlisted
@@ -224,7 +232,11 @@ impl VerifyOp {
             ..VerifyPage::default()
         };
         for (node, page) in self.pages.responses() {
-            if let Some(PageExtra::Inspection { bytes, unreadable_range: unlisted }) = &page.extra {
+            if let Some(PageExtra::Inspection {
+                bytes,
+                unreadable_range: unlisted,
+            }) = &page.extra
+            {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
                 verified
                     .unlistable_nodes

@@ -18,7 +18,11 @@ fn mid_snapshot_cursor() -> (Fixture, FeedCursor) {
         feed_ms: Some(3_600_000),
         ..BucketOptions::default()
     };
-    let create = fixture.request(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(0));
+    let create = fixture.request(
+        BucketChange::Create(options)
+            .for_bucket(BUCKET)
+            .with_timeout(0),
+    );
     fixture.advance_ms(1_000);
     let created = fixture.reply(create);
     assert!(matches!(created, Some(Response::Bucket(_))), "{created:?}");
@@ -60,17 +64,22 @@ fn forged_cursor_field_returns_error_or_current_page() {
     type Forgery = fn(&mut FeedCursor);
     fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
         let log = cursor.logs[0].clone();
-        cursor.logs.extend((2..).take(count).map(|number| LogCursor {
-            node: node(number),
-            ..log.clone()
-        }));
+        cursor
+            .logs
+            .extend((2..).take(count).map(|number| LogCursor {
+                node: node(number),
+                ..log.clone()
+            }));
     }
     let forgeries: [(Forgery, _); 16] = [
         (|_| {}, Ok(true)),
         (|it| it.incarnation += 1, Err(Resync)),
         (|it| it.logs.clear(), Ok(true)),
         (|it| it.logs[0].directory = Some(7), Ok(true)),
-        (|it| it.logs[0].snapshot_key = Some("no key".into()), Ok(true)),
+        (
+            |it| it.logs[0].snapshot_key = Some("no key".into()),
+            Ok(true),
+        ),
         (|it| add_unknown_logs(it, 5), Ok(true)),
         (|it| add_unknown_logs(it, MEMBERS_MAX), Err(InvalidArgument)),
         (|it| it.logs.push(it.logs[0].clone()), Err(InvalidArgument)),
@@ -98,7 +107,11 @@ fn forged_cursor_field_returns_error_or_current_page() {
         let mut cursor = cursor.clone();
         forge(&mut cursor);
         let body = rmp_serde::to_vec(&cursor).unwrap();
-        assert_eq!(request_with_forged_cursor(&mut fixture, &body), expected, "forgery {at}");
+        assert_eq!(
+            request_with_forged_cursor(&mut fixture, &body),
+            expected,
+            "forgery {at}"
+        );
     }
 }
 
@@ -109,7 +122,10 @@ fn cursor_with_huge_length_or_deep_nesting_is_invalid() {
     let claims = [0xdd, 0xdf, 0xc6].map(|marker| vec![marker, 0xff, 0xff, 0xff, 0xff]);
     let nested = [&b"\x81\xa1x"[..], &vec![0x91; 100_000]].concat();
     for body in claims.into_iter().chain([nested, Vec::new()]) {
-        assert_eq!(request_with_forged_cursor(&mut fixture, &body), Err(ErrorCode::InvalidArgument));
+        assert_eq!(
+            request_with_forged_cursor(&mut fixture, &body),
+            Err(ErrorCode::InvalidArgument)
+        );
     }
 }
 
@@ -119,7 +135,10 @@ fn mutated_or_truncated_cursor_returns_page_or_error() {
     let (mut fixture, cursor) = mid_snapshot_cursor();
     let body = rmp_serde::to_vec(&cursor).unwrap();
     for at in 0..body.len() {
-        assert_eq!(request_with_forged_cursor(&mut fixture, &body[..at]), Err(InvalidArgument));
+        assert_eq!(
+            request_with_forged_cursor(&mut fixture, &body[..at]),
+            Err(InvalidArgument)
+        );
         for byte in [0, 1, 0x7f, 0x90, 0x9f, 0xc0, 0xc3, 0xc6, 0xcf, 0xdd, 0xff] {
             let mut body = body.clone();
             body[at] = byte;

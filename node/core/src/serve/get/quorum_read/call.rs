@@ -8,7 +8,7 @@ use quorate_ring::RingEpoch;
 
 use crate::{
     message::{
-        TrafficClass, Message, RpcId,
+        Message, RpcId, TrafficClass,
         call::Call,
         fetch::{Fetch, FetchReply},
         hint::{FetchHints, StoredHints},

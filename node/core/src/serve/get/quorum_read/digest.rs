@@ -39,7 +39,10 @@ impl ReadOp {
     /// Returns the record on which all answers agree. None if they differ, or if the local record
     /// is suspect (may lack versions).
     pub(super) fn unanimous_record(&self) -> Option<Arc<StoredRecord>> {
-        let first = self.full_records().next().filter(|_| !self.is_local_suspect)?;
+        let first = self
+            .full_records()
+            .next()
+            .filter(|_| !self.is_local_suspect)?;
         let mut metadata = None;
         let mut same = |copy: &FetchedCopy| match copy {
             FetchedCopy::Absent => false,
@@ -83,7 +86,10 @@ impl ReadOp {
             return Ok(Some(merged));
         }
         missing.sort_by_key(|(node, _)| {
-            (!cx.cluster.reaches(*node), cx.latencies.expected_latency(*node))
+            (
+                !cx.cluster.reaches(*node),
+                cx.latencies.expected_latency(*node),
+            )
         });
         for node in choose_nodes_to_fetch(&missing) {
             self.fetch_from(cx, node, true);

@@ -109,11 +109,15 @@ impl ReadOp {
             return Quorum::all_of(everybody)
                 .votes_missing(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
-        let lacking = self.quorum.votes_missing(|node| self.counts_as_replica(node));
+        let lacking = self
+            .quorum
+            .votes_missing(|node| self.counts_as_replica(node));
         if self.fallbacks.is_empty() {
             return lacking;
         }
-        let usable_fallbacks = self.fallback_response_count().min(self.usable_fallbacks(cx));
+        let usable_fallbacks = self
+            .fallback_response_count()
+            .min(self.usable_fallbacks(cx));
         lacking
             .saturating_sub(usable_fallbacks)
             .max(usize::from(self.is_inconclusive()))

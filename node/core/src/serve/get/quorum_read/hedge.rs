@@ -86,7 +86,8 @@ impl ReadOp {
     fn retry(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.pending_requests() {
-            cx.latencies.record_timeout(node, now.since(request.sent_at));
+            cx.latencies
+                .record_timeout(node, now.since(request.sent_at));
         }
         if !self.fetch_from_another(cx) {
             self.resend_to_unresponsive(cx);
@@ -134,7 +135,10 @@ impl ReadOp {
         let unresponsive: Vec<_> = requests
             .map(|(node, request)| (node, request.call.wants_full_record()))
             .collect();
-        let rpc_timeout = unresponsive.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
+        let rpc_timeout = unresponsive
+            .iter()
+            .map(|(node, _)| cx.rpc_timeout(*node))
+            .max();
         for (node, full) in unresponsive {
             if node != cx.cluster.me {
                 self.fetch_from(cx, node, full);
@@ -164,7 +168,8 @@ impl ReadOp {
     pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.sent_at);
-            cx.latencies.record_reply(node, request.sent_at, cx.now.mono);
+            cx.latencies
+                .record_reply(node, request.sent_at, cx.now.mono);
             if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
                 cx.latencies.record_fast_read(node, elapsed, cx.limits);
             }

@@ -21,7 +21,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use super::{FetchResult, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     effect::{
-        event::{Event, CoveragePoint},
+        event::{CoveragePoint, Event},
         notice::RepairFailure,
     },
     model::{
@@ -117,7 +117,8 @@ impl ReadOp {
         }
         if blocking {
             if !self.fallbacks.is_empty() {
-                cx.out.event(Event::Covered(CoveragePoint::ReadOutranFallback));
+                cx.out
+                    .event(Event::Covered(CoveragePoint::ReadOutranFallback));
             }
             self.phase = ReadPhase::Repairing {
                 merged,
@@ -346,7 +347,9 @@ impl ReadOp {
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut errors: Vec<String> = rejected.collect();
-        let down = self.repair_quorum.missing_voters(|node| cx.cluster.reaches(node));
+        let down = self
+            .repair_quorum
+            .missing_voters(|node| cx.cluster.reaches(node));
         errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
@@ -392,7 +395,8 @@ mod tests {
 
     #[test]
     fn read_repair_updates_both_replicas_of_concurrent_versions() {
-        let [a, b] = [1, 2].map(|node| put(None, &mut dot_allocator(node), node.into(), &[], Some("v")));
+        let [a, b] =
+            [1, 2].map(|node| put(None, &mut dot_allocator(node), node.into(), &[], Some("v")));
         assert_eq!(repaired([Some(&a), Some(&b)]), [true, true]);
     }
 

@@ -117,7 +117,12 @@ impl ReadOp {
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
-    fn on_fallback_response(&mut self, cx: &mut Cx<'_>, from: NodeId, response: &StoredHints) -> Flow {
+    fn on_fallback_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        response: &StoredHints,
+    ) -> Flow {
         let mut merged = VersionSet::new();
         for (_, bytes) in &response.hints {
             let decoded = format::decode(&self.record_key, bytes);

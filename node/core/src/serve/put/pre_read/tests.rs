@@ -119,13 +119,21 @@ fn ordinary_put_skips_pre_read() {
 #[test]
 fn retried_or_restarted_put_tries_to_read_one_site() {
     let read = PreRead::BestEffort(overlapping(1));
-    for retry in [RetryStatus::Possible, RetryStatus::SameDate, RetryStatus::Resent] {
+    for retry in [
+        RetryStatus::Possible,
+        RetryStatus::SameDate,
+        RetryStatus::Resent,
+    ] {
         assert_eq!(
-            plan(WriteEffect::AddSibling, 2, |it| it.write.timing.retry = retry),
+            plan(WriteEffect::AddSibling, 2, |it| it.write.timing.retry =
+                retry),
             read
         );
     }
-    assert_eq!(plan(WriteEffect::AddSibling, 2, |it| it.needs_read = true), read);
+    assert_eq!(
+        plan(WriteEffect::AddSibling, 2, |it| it.needs_read = true),
+        read
+    );
 }
 
 #[test]

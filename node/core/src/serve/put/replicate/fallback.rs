@@ -32,7 +32,10 @@ impl Replication {
     }
 
     fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
-        cx.out.event(Event::FallbackUsed { owner, fallback: holder });
+        cx.out.event(Event::FallbackUsed {
+            owner,
+            fallback: holder,
+        });
         self.assign_fallback(holder, owner);
         self.await_ack(cx, holder);
         self.send_record(cx, holder);

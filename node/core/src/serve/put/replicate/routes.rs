@@ -16,7 +16,7 @@ use super::acks::Acks;
 use crate::{
     cluster::Cluster,
     effect::activity::timeline::CallKind,
-    message::{TrafficClass, Message, Relay, RpcId, hint::HintMessage},
+    message::{Message, Relay, RpcId, TrafficClass, hint::HintMessage},
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},

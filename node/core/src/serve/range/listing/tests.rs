@@ -192,7 +192,11 @@ fn listing_quorum_excludes_rebuilding_replica() {
         node: node(1),
         uuid: NodeUuid::NONE,
     };
-    fixture.adopt(&fixture.config().with_directories(&[lost], "lost".to_owned()));
+    fixture.adopt(
+        &fixture
+            .config()
+            .with_directories(&[lost], "lost".to_owned()),
+    );
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
     fixture.send_page(&sent[0], Ok(last_page(Vec::new())));

@@ -15,7 +15,11 @@ fn with_strong_bucket() -> Fixture {
         n: Some(1),
         ..BucketOptions::default()
     };
-    let created = fixture.request(BucketChange::Create(options).for_bucket("strong").with_timeout(5_000));
+    let created = fixture.request(
+        BucketChange::Create(options)
+            .for_bucket("strong")
+            .with_timeout(5_000),
+    );
     fixture.advance_ms(3_000);
     let reply = fixture.reply(created);
     assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");

@@ -85,7 +85,10 @@ impl Objects {
     }
 
     fn set_precondition(&self, file: &str, next: PutMode) {
-        let mut preconditions = self.preconditions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut preconditions = self
+            .preconditions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         preconditions.insert(file.to_owned(), next);
     }
 
@@ -104,7 +107,10 @@ impl Objects {
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.prefix.clone().join(file);
         let bytes = Bytes::copy_from_slice(bytes);
-        let preconditions = self.preconditions.lock().unwrap_or_else(PoisonError::into_inner);
+        let preconditions = self
+            .preconditions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mode = preconditions.get(file).cloned().unwrap_or_default();
         drop(preconditions);
         let written = self.block_on(async {

@@ -190,7 +190,10 @@ mod tests {
             version_bound: Some(bound(1, 1_000)),
             ..BucketInfo::default()
         };
-        assert_eq!(version_floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
+        assert_eq!(
+            version_floor_above(&backup, bound(2, 3), 7),
+            (1_256 << 32) + 7_000
+        );
         assert_eq!(
             version_floor_above(&backup, bound(1, 5_000), 7),
             (5_000 << 32) + 7_000

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{ErrorCode, BATCH_WRITES_MAX};
+use quorate_wire::{BATCH_WRITES_MAX, ErrorCode};
 use tokio::task::{JoinError, JoinSet, yield_now};
 
 use super::counts::RestoreCounts;
@@ -11,9 +11,9 @@ use crate::cli::{
         backup::totals::BackupTotals,
         batcher::KEYS_IN_PROGRESS,
         checkpoint::Checkpoint,
-        write_batches::{CHUNK_BYTES, BatchCandidate, BatchResult, BatchWriter},
         record::{BulkRecord, RecordResult, RecordWriter},
         tally::BulkTally,
+        write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
     },
     failure::Failure,
 };

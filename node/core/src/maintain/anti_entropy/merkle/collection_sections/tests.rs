@@ -55,7 +55,13 @@ impl SectionsModel {
     fn stage(&mut self, number: u8, value: Option<u8>) {
         let key = item(number);
         let record = value.map(|value| {
-            let state = put(None, &mut dot_allocator(9), 9, &[], Some(&value.to_string()));
+            let state = put(
+                None,
+                &mut dot_allocator(9),
+                9,
+                &[],
+                Some(&value.to_string()),
+            );
             format::encode(&key, &Record::of(state))
         });
         let row = self.sections.on_write_staged(&key, record.is_none());
@@ -81,8 +87,11 @@ impl SectionsModel {
                 let old = self.records.remove(&key.store_key());
                 self.records
                     .extend(new.clone().map(|new| (key.store_key(), new)));
-                let [old, new] = [old, new]
-                    .map(|bytes| bytes.map_or(LocalRecord::Absent, |bytes| LocalRecord::decode(&key, &bytes)));
+                let [old, new] = [old, new].map(|bytes| {
+                    bytes.map_or(LocalRecord::Absent, |bytes| {
+                        LocalRecord::decode(&key, &bytes)
+                    })
+                });
                 let location = (&key).into();
                 self.sections
                     .on_write_ended(Some(&RecordChange { location, old, new }));

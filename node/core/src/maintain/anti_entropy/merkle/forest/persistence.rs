@@ -104,7 +104,9 @@ impl DerivedTable for MerkleForest {
     fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss) {
         let cluster = cx.cluster;
         match loss {
-            RecordLoss::Gap(gap) if self.is_restoring() => self.persisted.lost_ranges.push((gap.first, gap.last)),
+            RecordLoss::Gap(gap) if self.is_restoring() => {
+                self.persisted.lost_ranges.push((gap.first, gap.last))
+            }
             RecordLoss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
             RecordLoss::Quarantine => {
                 *self = Self::new(
@@ -127,7 +129,12 @@ impl DerivedTable for MerkleForest {
     }
 
     /// Loads the stored sums, and from then on saves the outdated ones.
-    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> MaintenanceStep {
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: Trigger<'_>,
+        busy: Duration,
+    ) -> MaintenanceStep {
         match trigger {
             Trigger::Due => match self.persisted.restore_from.clone() {
                 Some(from) => MaintenanceStep::Scan(
@@ -150,7 +157,13 @@ impl DerivedTable for MerkleForest {
             }
             Trigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
             Trigger::Rejected => {
-                for leaf in self.persisted.pending_save.take().unwrap_or_default().leaves {
+                for leaf in self
+                    .persisted
+                    .pending_save
+                    .take()
+                    .unwrap_or_default()
+                    .leaves
+                {
                     self.persisted.outdated.insert(leaf);
                 }
                 MaintenanceStep::Wait(BACKOFF)
@@ -187,7 +200,10 @@ impl MerkleForest {
             first: self.depth.leaf_of(first),
             end: self.depth.leaf_of(last.max(first)) + 1,
         };
-        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(span));
+        let used = self
+            .tries
+            .values()
+            .flat_map(|trie| trie.nonzero_leaves(span));
         let leaves: Vec<u32> = used.map(|(leaf, _)| leaf).collect();
         for leaf in leaves {
             self.mark_for_rescan(leaf);
@@ -201,10 +217,14 @@ impl MerkleForest {
             end: Depth::MAX.leaves(),
         };
         let outdated = &mut self.persisted.outdated;
-        let marker_sequence = std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
-            outdated.first_at_or_after(leaf + 1)
-        });
-        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(surplus));
+        let marker_sequence =
+            std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
+                outdated.first_at_or_after(leaf + 1)
+            });
+        let used = self
+            .tries
+            .values()
+            .flat_map(|trie| trie.nonzero_leaves(surplus));
         let leaves: Vec<u32> = marker_sequence
             .chain(used.map(|(leaf, _)| leaf))
             .take(BATCH_LEAVES / 2)
@@ -357,7 +377,8 @@ impl MerkleForest {
         // Without a valid seal, a new one must wait until every leaf on disk is correct or marked unknown.
         let has_valid_seal = sealed.is_some();
         let is_due = sealed != Some(&self.placements) || !self.persisted.is_seal_renewed;
-        let mut writes_seal = is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
+        let mut writes_seal =
+            is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
         writes_seal &= !self.persisted.has_unreadable;
         let mut leaves = self.take_surplus_leaves();
         let delete = |leaf: &u32| merkle_format::put_leaf(*leaf, Some(std::iter::empty()));

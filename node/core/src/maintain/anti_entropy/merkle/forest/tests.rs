@@ -117,7 +117,8 @@ impl ForestFixture {
         catalogue
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
-        let mut forest = MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
+        let mut forest =
+            MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
         forest.restore_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: FakeDisk::default(),
@@ -229,7 +230,11 @@ fn merkle_tree_is_built_from_store_and_tracks_writes() {
         fixture.put(token, n, true);
     }
     fixture.assert_matches_disk();
-    assert_eq!(fixture.scan_all().1, 0, "the audit finds nothing to correct");
+    assert_eq!(
+        fixture.scan_all().1,
+        0,
+        "the audit finds nothing to correct"
+    );
 }
 
 #[test]
@@ -259,7 +264,10 @@ fn writes_during_scan_are_hashed_once() {
                 let progress = fixture.scan_page(command, |fixture| {
                     fixture.put(between.0, between.1, true);
                 });
-                assert!(!built || progress.corrected_leaves == 0, "all of it is right");
+                assert!(
+                    !built || progress.corrected_leaves == 0,
+                    "all of it is right"
+                );
                 next = progress.next;
             }
         }

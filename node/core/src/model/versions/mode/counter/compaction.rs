@@ -6,7 +6,7 @@
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state::{CompactedBase, Counter, IncrementCopies, CompactionRound, Increment, Shard};
+use super::state::{CompactedBase, CompactionRound, Counter, Increment, IncrementCopies, Shard};
 use crate::model::versions::dot::Actor;
 
 impl Counter {
@@ -18,7 +18,9 @@ impl Counter {
     /// True if [`propose_compaction`](Self::propose_compaction) will find something to fold for these `owners`, once it is old.
     pub(crate) fn has_compactable_part(&self, owners: &[NodeUuid]) -> bool {
         // Each owner keeps its newest shard open.
-        let open = owners.iter().filter_map(|owner| self.newest_actor_of(*owner));
+        let open = owners
+            .iter()
+            .filter_map(|owner| self.newest_actor_of(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
     }
 
@@ -46,7 +48,10 @@ impl Counter {
             upto_ms,
             ..CompactedBase::default()
         };
-        base.sums = self.sums_by_window(self.compacted_shards(&base), self.compacted_duplicates(&base));
+        base.sums = self.sums_by_window(
+            self.compacted_shards(&base),
+            self.compacted_duplicates(&base),
+        );
         let is_new = !base.actors.is_empty() || self.compacted_duplicates(&base).next().is_some();
         is_new.then_some(base)
     }
@@ -63,7 +68,9 @@ impl Counter {
     }
 
     fn compacted_shards<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
-        base.actors.iter().filter_map(|actor| self.shards.get(actor))
+        base.actors
+            .iter()
+            .filter_map(|actor| self.shards.get(actor))
     }
 
     fn compacted_duplicates<'a>(
@@ -78,7 +85,8 @@ impl Counter {
     #[must_use]
     pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums = self.sums_by_window(self.compacted_shards(base), self.compacted_duplicates(base));
+        let sums =
+            self.sums_by_window(self.compacted_shards(base), self.compacted_duplicates(base));
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }

@@ -4,7 +4,7 @@
 //! to count without hearing of each other, or if the ttl has become shorter. One end for the whole counter
 //! would not do: a merge would give the counts of an expired window the end of the next one.
 
-use super::state::{Counter, IncrementCopies, WindowEnd, Increment, Shard, WindowSums};
+use super::state::{Counter, Increment, IncrementCopies, Shard, WindowEnd, WindowSums};
 use crate::model::versions::dot::{Actor, Dot};
 
 /// The arguments of an increment.
@@ -86,7 +86,9 @@ impl Counter {
     pub fn new_window_end(&self, now_ms: u64, lifetime: WindowLifetime) -> WindowEnd {
         match lifetime {
             // The clock that has ended the last window may be ahead of this one.
-            WindowLifetime::Ttl(ttl_ms) => WindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms)),
+            WindowLifetime::Ttl(ttl_ms) => {
+                WindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
+            }
             WindowLifetime::Until(end) => end,
         }
     }
@@ -101,7 +103,8 @@ impl Counter {
     /// next increment then needs a new shard.
     #[must_use]
     pub fn shard_ends_after(&self, actor: Actor, new_end: WindowEnd) -> bool {
-        self.live_shard_expiry(actor).is_some_and(|end| new_end < end)
+        self.live_shard_expiry(actor)
+            .is_some_and(|end| new_end < end)
     }
 
     /// Prepares the shard of `actor` for an increment, which must follow. A shard in which nothing counts

@@ -158,7 +158,8 @@ impl Shard {
         ack_state: impl Fn(u64) -> AckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
         // Choosing the table costs a sort, so increments leave the list in steps.
-        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1) || RECENT_INCREMENTS_MAX <= self.recent.len();
+        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1)
+            || RECENT_INCREMENTS_MAX <= self.recent.len();
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
         let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
         let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
@@ -308,7 +309,9 @@ impl Counter {
             .shards
             .get(&actor)
             .filter(|shard| capacity < shard.recent.len());
-        let is_missing = |listed: &&RecentIncrement| ack_state(Dot { actor, n: listed.n }) == AckState::Unacknowledged;
+        let is_missing = |listed: &&RecentIncrement| {
+            ack_state(Dot { actor, n: listed.n }) == AckState::Unacknowledged
+        };
         shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_missing).count())
     }
 
@@ -320,7 +323,10 @@ impl Counter {
             let ours = self.shards.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
             if ours.current.n < theirs.current.n {
-                let listed = theirs.recent.iter().filter(|listed| ours.current.n < listed.n);
+                let listed = theirs
+                    .recent
+                    .iter()
+                    .filter(|listed| ours.current.n < listed.n);
                 added.extend(listed.map(|listed| listed.increment));
                 *ours = theirs.clone();
             }
@@ -439,8 +445,9 @@ impl Counter {
             at_ms,
         };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
-        repeatable
-            .extend(shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?);
+        repeatable.extend(
+            shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
+        );
         for recent_max in repeatable
             .iter()
             .filter(|recent_max| self.base.upto_ms < recent_max.at_ms)
@@ -449,7 +456,8 @@ impl Counter {
             duplicate.join(&IncrementCopies::of(actor, recent_max));
         }
         let fits = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
-        fits.then_some(dot).ok_or(CounterRejection::TooManyDuplicates)
+        fits.then_some(dot)
+            .ok_or(CounterRejection::TooManyDuplicates)
     }
 
     /// Takes the next dot of an actor, and adds nothing.
@@ -465,7 +473,9 @@ impl Counter {
     pub fn causal_context(&self) -> CounterContext {
         let shards = self.shards.iter();
         CounterContext {
-            shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
+            shards: shards
+                .map(|(actor, shard)| (*actor, shard.current))
+                .collect(),
             voted_round: self.voted_round,
             base_round: self.base.round,
         }
@@ -482,7 +492,8 @@ impl Counter {
         }
         let holds = |(actor, tally): &(Actor, ShardTotal)| {
             let shard = self.shards.get(actor);
-            self.base.actors.contains(actor) || shard.is_some_and(|shard| tally.n <= shard.current.n)
+            self.base.actors.contains(actor)
+                || shard.is_some_and(|shard| tally.n <= shard.current.n)
         };
         let covers = seen.voted_round == self.voted_round
             && seen.base_round <= self.base.round

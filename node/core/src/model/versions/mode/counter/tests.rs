@@ -87,7 +87,10 @@ impl CounterModel {
     fn run(history: &str, recent_max: usize) -> Self {
         let mut world = Self {
             nodes: std::array::from_fn(|node| {
-                (DotAllocator::new(uuid(node), 1, u64::MAX), ModelReplica::default())
+                (
+                    DotAllocator::new(uuid(node), 1, u64::MAX),
+                    ModelReplica::default(),
+                )
             }),
             unacknowledged: BTreeSet::new(),
             message: ModelReplica::default(),
@@ -105,7 +108,10 @@ impl CounterModel {
         {
             world.step(&step.split(' ').collect::<Vec<_>>());
             for (_, replica) in &world.nodes {
-                let ended = replica.expiries.iter().filter(|(end, _)| end.0 <= world.now_ms);
+                let ended = replica
+                    .expiries
+                    .iter()
+                    .filter(|(end, _)| end.0 <= world.now_ms);
                 let expired: BTreeSet<u32> = ended.map(|(_, op)| *op).collect();
                 let sum = replica
                     .seen_ops
@@ -121,7 +127,9 @@ impl CounterModel {
                 );
             }
         }
-        let owners = world.nodes[..OWNERS].iter().map(|(_, replica)| replica.counter());
+        let owners = world.nodes[..OWNERS]
+            .iter()
+            .map(|(_, replica)| replica.counter());
         assert!(
             owners
                 .clone()
@@ -190,7 +198,9 @@ impl CounterModel {
         };
         let (dot_allocator, replica) = &mut self.nodes[node];
         let mut counter = replica.counter();
-        if op <= self.last_retired_op || is_beyond || counter.check_retry(increment, op.into(), is_retry).is_err()
+        if op <= self.last_retired_op
+            || is_beyond
+            || counter.check_retry(increment, op.into(), is_retry).is_err()
         {
             return;
         }
@@ -200,7 +210,9 @@ impl CounterModel {
         let newest = counter.newest_actor_of(dot_allocator.uuid());
         let reuses_actor = newest.is_none_or(|actor| !counter.shard_ends_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
-        let (actor, _) = dot_allocator.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
+        let (actor, _) = dot_allocator
+            .actor_for_write(vector.filter(|_| reuses_actor))
+            .unwrap();
         counter.enter_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
@@ -212,7 +224,14 @@ impl CounterModel {
             }
         };
         let dot = counter
-            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, ack_state)
+            .apply_increment(
+                actor,
+                increment,
+                op.into(),
+                is_retry,
+                self.recent_max,
+                ack_state,
+            )
             .unwrap();
         let mut new = replica.clone();
         new.store(counter);
@@ -229,13 +248,21 @@ impl CounterModel {
 
     fn restart(&mut self, node: usize) {
         let dot_allocator = &mut self.nodes[node].0;
-        *dot_allocator = DotAllocator::new(uuid(node), dot_allocator.allocate_epoch().unwrap(), u64::MAX);
+        *dot_allocator = DotAllocator::new(
+            uuid(node),
+            dot_allocator.allocate_epoch().unwrap(),
+            u64::MAX,
+        );
     }
 
     fn delete(&mut self, node: usize) {
         let replica = &mut self.nodes[node].1;
         let mut counter = replica.counter();
-        if replica.state.is_some() && counter.delete(&self.context.counter().causal_context()).is_ok() {
+        if replica.state.is_some()
+            && counter
+                .delete(&self.context.counter().causal_context())
+                .is_ok()
+        {
             replica.store(counter);
             replica.deleted_ops.extend(&self.context.seen_ops);
         }
@@ -377,7 +404,12 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
     };
     let kept_ms = crate::model::versions::WRITER_RETENTION_MS;
     for (age_ms, ack_state, is_resent, retry) in [
-        (kept_ms, AckState::Acknowledged, false, CounterRejection::AlreadyApplied),
+        (
+            kept_ms,
+            AckState::Acknowledged,
+            false,
+            CounterRejection::AlreadyApplied,
+        ),
         (
             kept_ms + 1,
             AckState::Acknowledged,
@@ -390,8 +422,18 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
             true,
             CounterRejection::AlreadyApplied,
         ),
-        (kept_ms + 1, AckState::Unacknowledged, false, CounterRejection::AlreadyApplied),
-        (kept_ms + 1, AckState::Pending, false, CounterRejection::AlreadyApplied),
+        (
+            kept_ms + 1,
+            AckState::Unacknowledged,
+            false,
+            CounterRejection::AlreadyApplied,
+        ),
+        (
+            kept_ms + 1,
+            AckState::Pending,
+            false,
+            CounterRejection::AlreadyApplied,
+        ),
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
@@ -421,7 +463,10 @@ fn compaction_skips_active_shard_of_owner() {
 
 #[test]
 fn deleted_counter_restarts_from_zero() {
-    assert_eq!(CounterModel::run("add A 1; read A; delete A", 9).value(), None);
+    assert_eq!(
+        CounterModel::run("add A 1; read A; delete A", 9).value(),
+        None
+    );
     assert_eq!(
         CounterModel::run("add A 1; read A; delete A; delete A; add A 2", 9).value(),
         Some(amount(2))
@@ -447,7 +492,10 @@ fn slow_clock_does_not_revive_expired_window() {
     let world = CounterModel::run("ttl 2; add A 1; settle; tick; tick; expire A", 9);
     let (_, replica) = &world.nodes[1];
     assert_eq!(replica.read(1), None);
-    assert_eq!(replica.counter().new_window_end(1, WindowLifetime::Ttl(2)), WindowEnd(5));
+    assert_eq!(
+        replica.counter().new_window_end(1, WindowLifetime::Ttl(2)),
+        WindowEnd(5)
+    );
 }
 
 fn steps() -> impl Strategy<Value = String> {

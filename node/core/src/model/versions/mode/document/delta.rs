@@ -5,7 +5,7 @@
 //! its own document, and accepts the result only if it has the hash of the sender's.
 
 use super::{
-    state::{Document, FieldEntry, Expiry, Field, OmittedFields},
+    state::{Document, Expiry, Field, FieldEntry, OmittedFields},
     view::View,
 };
 use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};

@@ -5,8 +5,8 @@ use smallvec::SmallVec;
 
 use super::{
     field_hashes::{FieldHashes, PathHash, ReadFields},
-    state::{Content, FieldEntry, Expiry, Field, EntryOrigin, RequestTag},
-    view::{VisibleValue, View},
+    state::{Content, EntryOrigin, Expiry, Field, FieldEntry, RequestTag},
+    view::{View, VisibleValue},
 };
 use crate::model::{
     json::{FIELDS_MAX, Json, OVERSIZE_FACTOR, Object},
@@ -65,7 +65,11 @@ pub(super) enum ReplaceScope<'a> {
 }
 
 /// Returns what the writer of the put `new` has read, or `None` if the hashes of its context cannot tell.
-pub(super) fn fields_read_by_client(read: &FieldHashes, stored: View<'_>, new: &Object) -> Option<ReadFields> {
+pub(super) fn fields_read_by_client(
+    read: &FieldHashes,
+    stored: View<'_>,
+    new: &Object,
+) -> Option<ReadFields> {
     if !read.is_grouped() {
         return Some(read.to_read_fields());
     }
@@ -152,7 +156,9 @@ impl Editor<'_> {
                 self.set(field, Content::Leaf(Bytes::copy_from_slice(text)));
             }
             Json::Object(object) => {
-                if !self.write_children(field, path, object) && self.was_read(path, VisibleValue::Object) {
+                if !self.write_children(field, path, object)
+                    && self.was_read(path, VisibleValue::Object)
+                {
                     return false;
                 }
                 self.set(field, Content::Object);
@@ -176,7 +182,9 @@ impl Editor<'_> {
         match self.scope {
             ReplaceScope::Nothing => false,
             ReplaceScope::InContext(vector) => vector.covers(entry.origin.dot),
-            ReplaceScope::Earlier => entry.is_superseded || entry.origin.date_ms <= self.source.date_ms,
+            ReplaceScope::Earlier => {
+                entry.is_superseded || entry.origin.date_ms <= self.source.date_ms
+            }
             ReplaceScope::All => true,
         }
     }
@@ -201,9 +209,14 @@ impl Editor<'_> {
             content == Content::Object
                 && entry.content == content
                 && !matches!(self.scope, ReplaceScope::Earlier)
-                && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
+                && !entry
+                    .supersedes
+                    .iter()
+                    .any(|tag| unseen_leaves.contains(tag))
         };
-        let seen = tags_of(entries, |entry| self.may_replace(entry) || is_redundant(entry));
+        let seen = tags_of(entries, |entry| {
+            self.may_replace(entry) || is_redundant(entry)
+        });
         let ranks = entries.iter().map(|entry| entry.origin.rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
         // Without a certain rank, a copy of any current value may replace this write elsewhere.
@@ -247,7 +260,10 @@ impl Editor<'_> {
 }
 
 /// Returns the tags of the chosen entries. A write replaces by tag, so that no copy of them stays.
-fn tags_of(entries: &[FieldEntry], is_chosen: impl Fn(&FieldEntry) -> bool) -> SmallVec<[RequestTag; 4]> {
+fn tags_of(
+    entries: &[FieldEntry],
+    is_chosen: impl Fn(&FieldEntry) -> bool,
+) -> SmallVec<[RequestTag; 4]> {
     entries
         .iter()
         .filter(|entry| is_chosen(entry))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     field_hashes::{FieldHashes, PathHash},
-    state::{Content, Document, FieldEntry, Expiry, Field},
+    state::{Content, Document, Expiry, Field, FieldEntry},
 };
 use crate::model::{json, versions::mode::conflicts::ConflictList};
 
@@ -41,7 +41,10 @@ impl<'a> View<'a> {
                     .filter(move |ms| *ms < entry.expiry.end_ms)
             });
         let last_write_ms = times.max().unwrap_or(0);
-        Self { root, last_write_ms }
+        Self {
+            root,
+            last_write_ms,
+        }
     }
 
     /// Returns the expiry that was set last. `None` if the document is deleted.
@@ -74,7 +77,10 @@ impl<'a> View<'a> {
             .iter()
             .filter(move |entry| self.is_live(entry));
         let all = live.clone();
-        let hiders = move |tag| all.clone().filter(move |other| other.supersedes.contains(&tag));
+        let hiders = move |tag| {
+            all.clone()
+                .filter(move |other| other.supersedes.contains(&tag))
+        };
         live.filter(move |entry| {
             if !entry.is_superseded {
                 return true;
@@ -105,7 +111,10 @@ impl<'a> View<'a> {
             .and_then(FieldEntry::visible_value)
     }
 
-    fn visible_children(self, field: &'a Field) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {
+    fn visible_children(
+        self,
+        field: &'a Field,
+    ) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {
         field
             .children
             .iter()
@@ -114,7 +123,8 @@ impl<'a> View<'a> {
 
     /// Returns the names of the top-level fields.
     pub(super) fn top_level_names(self) -> impl Iterator<Item = &'a Bytes> {
-        self.visible_children(self.root).map(|(child, _)| &child.name)
+        self.visible_children(self.root)
+            .map(|(child, _)| &child.name)
     }
 
     /// Returns the compact JSON text, with sorted names. `None` if the document is deleted or has expired.
@@ -230,8 +240,12 @@ impl DocumentSize {
     pub(crate) fn of(root: &Field) -> Self {
         let mut size = Self::default();
         root.for_each_field(&mut |field| {
-            let has_content =
-                |child: &&Field| child.entries.iter().any(|entry| entry.visible_value().is_some());
+            let has_content = |child: &&Field| {
+                child
+                    .entries
+                    .iter()
+                    .any(|entry| entry.visible_value().is_some())
+            };
             for child in field.children.iter().filter(has_content) {
                 size.fields += 1;
                 size.bytes += child.name.len();

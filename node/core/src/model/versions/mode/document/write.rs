@@ -3,21 +3,21 @@
 use std::mem;
 
 use bytes::Bytes;
-use quorate_wire::{OpIdParts, Limit};
+use quorate_wire::{Limit, OpIdParts};
 
 use super::{
     edit::{Edit, EditKind, Editor, OVERSIZE_FIELDS_MAX, ReplaceScope, fields_read_by_client},
-    state::{Content, Document, FieldEntry, Expiry, EntryOrigin, RequestTag},
+    state::{Content, Document, EntryOrigin, Expiry, FieldEntry, RequestTag},
     view::{DocumentSize, View},
 };
 use crate::model::{
     json,
     versions::{
-        write_checks::{WriteChecks, Precondition, Rejection},
         context::Context,
         dot::short_hash,
         dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
         version_set::{VersionSet, superseded_op},
+        write_checks::{Precondition, Rejection, WriteChecks},
     },
 };
 
@@ -69,7 +69,10 @@ pub(crate) fn apply(
     let baseline = if edit.kind != EditKind::Put {
         None
     } else if !has_expired {
-        Some(fields_read_by_client(&context.field_hashes, view, &object).ok_or(Rejection::Overtaken)?)
+        Some(
+            fields_read_by_client(&context.field_hashes, view, &object)
+                .ok_or(Rejection::Overtaken)?,
+        )
     } else if context.field_hashes.is_empty()
         || edit.sets_expiry && context.vector.dominates(&before.vector)
     {
@@ -192,7 +195,11 @@ fn check_applicable(
 
 /// Gives a write its dot, unless it is a retry. The new state has only the version vector and the
 /// operation ids.
-fn allocate_dot(local: Option<&VersionSet>, allocator: &mut DotAllocator, mut write: VersionWrite) -> ApplyOutcome {
+fn allocate_dot(
+    local: Option<&VersionSet>,
+    allocator: &mut DotAllocator,
+    mut write: VersionWrite,
+) -> ApplyOutcome {
     // The id of a backdated write is remembered under the time when it was sent.
     write.written_at_ms = write.written_at_ms.max(write.sent_ms.unwrap_or(0));
     let history = local.map(|local| VersionSet {
@@ -258,7 +265,9 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
             .end_ms
             .min(write.now_ms)
             .max(current.set_at_ms.saturating_add(1)),
-        Some(current) if !edit.sets_expiry || yields && date_ms < current.set_at_ms => return current,
+        Some(current) if !edit.sets_expiry || yields && date_ms < current.set_at_ms => {
+            return current;
+        }
         // An expiry wins over those that its write has seen, whatever their dates.
         Some(current) => current.set_at_ms.saturating_add(1),
         // The document may exist elsewhere, and then keeps its expiry, unless that precedes the last delete.
@@ -280,7 +289,9 @@ fn check_growth(
     edit: Edit,
 ) -> Result<(), Rejection> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
-        let size = state.document().map(|document| DocumentSize::of(&document.root));
+        let size = state
+            .document()
+            .map(|document| DocumentSize::of(&document.root));
         let text = state
             .siblings()
             .find_map(|(_, version)| version.value.as_ref());

@@ -9,11 +9,11 @@
 use std::mem;
 
 use crate::model::versions::{
-    write_checks::{WriteChecks, Precondition, Rejection},
     dot::Dot,
     dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
     mode::interface::{PreReadRule, WriteRules},
     version_set::{Sibling, VersionSet, superseded_op},
+    write_checks::{Precondition, Rejection, WriteChecks},
 };
 
 /// A renewal must find the value, and tell whether it has expired.
@@ -39,7 +39,8 @@ pub(crate) fn renew(
     if local.find_op(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
         let first = live.next().ok_or(Rejection::NoValue)?;
-        if admission.precondition == Precondition::Match && !local.passes_if_match(&context, now_ms) {
+        if admission.precondition == Precondition::Match && !local.passes_if_match(&context, now_ms)
+        {
             return Err(Rejection::PreconditionFailed);
         }
         if live.any(|other| other.value != first.value || other.content_type != first.content_type)

@@ -5,7 +5,7 @@ use std::{cell::OnceCell, sync::Arc};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_wire::ContentType;
 
-use super::state::{Ballot, RecordedOp, OpOutcome, OpRejection, StrongState};
+use super::state::{Ballot, OpOutcome, OpRejection, RecordedOp, StrongState};
 use crate::model::{
     json::{self, Object},
     versions::{
@@ -358,7 +358,8 @@ impl NextState {
             Condition::None => true,
             Condition::Version(expected) => version == expected,
             Condition::NeverWritten => {
-                let is_all_listed = self.strong.dedup_horizon_ms == 0 && self.strong.writer_table.is_empty();
+                let is_all_listed =
+                    self.strong.dedup_horizon_ms == 0 && self.strong.writer_table.is_empty();
                 is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
             }
             Condition::Absent => self.value.is_none(),

@@ -102,7 +102,8 @@ impl StrongState {
     pub(super) fn remember_ops(&mut self, proposed: &[RecordedOp]) {
         let older = self.ops.len();
         self.ops.extend_from_slice(proposed);
-        let excess = self.ops.len().saturating_sub(RECENT_OPS_MIN).min(older) / OPS_PER_EVICTION * OPS_PER_EVICTION;
+        let excess = self.ops.len().saturating_sub(RECENT_OPS_MIN).min(older) / OPS_PER_EVICTION
+            * OPS_PER_EVICTION;
         if excess == 0 {
             return;
         }

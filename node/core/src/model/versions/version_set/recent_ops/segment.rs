@@ -81,9 +81,13 @@ impl OpIdSegment {
             return Some(Self::default());
         }
         let segment = Self { bytes };
-        segment.time_range_ms()
+        segment
+            .time_range_ms()
             .filter(|(oldest, newest)| oldest <= newest)?;
-        let is_whole = segment.entries().len().is_multiple_of(segment.entry_bytes());
+        let is_whole = segment
+            .entries()
+            .len()
+            .is_multiple_of(segment.entry_bytes());
         let hashes = segment.entries().chunks_exact(segment.entry_bytes());
         let is_sorted = hashes.map(hash_of).is_sorted_by(|a, b| a < b);
         (is_whole && is_sorted).then_some(segment)

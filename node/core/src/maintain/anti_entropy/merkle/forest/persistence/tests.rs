@@ -13,7 +13,9 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, record_key},
-    storage::{Table, identity::incarnation_table::DirectoryVerdict, merkle_format, merkle_trie::Depth},
+    storage::{
+        Table, identity::incarnation_table::DirectoryVerdict, merkle_format, merkle_trie::Depth,
+    },
 };
 
 impl Fixture {
@@ -22,7 +24,10 @@ impl Fixture {
         let shared = &mut self.node.shared;
         shared.cluster.limits.tree_depth_thresholds = sizes;
         shared.replica.set_tree_depth(shared.cluster.tree_depth());
-        self.node.components.derived_tables().configure(&shared.cx());
+        self.node
+            .components
+            .derived_tables()
+            .configure(&shared.cx());
     }
 }
 

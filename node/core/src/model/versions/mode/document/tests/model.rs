@@ -129,10 +129,13 @@ impl ReferenceDocument {
         written.retain(|path, _| path.is_empty() || has_change(path));
         let is_seen = |one: &Assignment| match read {
             Some(read) => {
-                read.assignments.contains(one) || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
+                read.assignments.contains(one)
+                    || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
             None => {
-                !request.write.retry.keeps_timestamp() || one.1 <= date || self.superseded.contains(one)
+                !request.write.retry.keeps_timestamp()
+                    || one.1 <= date
+                    || self.superseded.contains(one)
             }
         };
         let is_touched = |path: &String| {
@@ -153,7 +156,10 @@ impl ReferenceDocument {
                 self.hidden.insert((reserve, date));
             }
         }
-        for path in written.keys().filter(|_| request.write.retry.keeps_timestamp()) {
+        for path in written
+            .keys()
+            .filter(|_| request.write.retry.keeps_timestamp())
+        {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));
                 self.superseded.insert(later);
@@ -219,7 +225,8 @@ impl DocumentModel {
             }
             (HistoryStep::Read, _) => {
                 let context = self.replicas.context(at);
-                self.read = (context.values_hash != 0).then(|| (context, self.histories[at].clone()));
+                self.read =
+                    (context.values_hash != 0).then(|| (context, self.histories[at].clone()));
             }
             (HistoryStep::SendTo(to), _) => {
                 self.replicas.send(at, *to);
@@ -241,7 +248,10 @@ impl DocumentModel {
 
     fn write(&mut self, at: usize, request: Request, read: Option<ReferenceDocument>) {
         let outcome = self.replicas.try_write(at, &request);
-        if !matches!(outcome, Err(Rejection::BehindContext | Rejection::Overtaken)) {
+        if !matches!(
+            outcome,
+            Err(Rejection::BehindContext | Rejection::Overtaken)
+        ) {
             let is_new = self.histories[at]
                 .requests
                 .insert(request.write.written_at_ms);
@@ -330,7 +340,10 @@ fn all_four_step_histories_match_model() {
             json!({"a": null}),
         ];
         choices.extend(patches.map(|patch| (at, HistoryStep::Write(EditKind::Patch, patch))));
-        choices.extend([(at, HistoryStep::Retry(1)), (at, HistoryStep::SendTo(1 - at))]);
+        choices.extend([
+            (at, HistoryStep::Retry(1)),
+            (at, HistoryStep::SendTo(1 - at)),
+        ]);
     }
     let count = choices.len();
     // The replicas are alike, so it is enough that the first one begins, with a write.

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        WriteChecks, Context, ContextKey, ApplyOutcome, DotAllocator, Precondition, Rejection, RetryStatus,
-        VersionSet, VersionWrite,
+        ApplyOutcome, Context, ContextKey, DotAllocator, Precondition, Rejection, RetryStatus,
+        VersionSet, VersionWrite, WriteChecks,
         mode::document::{
             edit::{Edit, EditKind},
             write::apply,

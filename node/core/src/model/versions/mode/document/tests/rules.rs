@@ -243,7 +243,9 @@ fn put_is_rejected_if_changed_fields_cannot_be_determined() {
         let context = replicas.context(0);
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
-        let late = put(11, &document.to_string()).with_context(&context).expiring_at(50);
+        let late = put(11, &document.to_string())
+            .with_context(&context)
+            .expiring_at(50);
         assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
     }
 }
@@ -285,7 +287,10 @@ fn concurrent_renewal_does_not_revive_replaced_fields() {
         if is_created_again {
             replicas.write(1, &patch(11, "{}"));
         }
-        replicas.write(1, &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50));
+        replicas.write(
+            1,
+            &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50),
+        );
         assert_eq!(replicas.converge(), r#"{"a":1}"#);
     }
 }
@@ -295,7 +300,10 @@ fn write_is_rejected_if_coordinator_is_behind_context() {
     let mut replicas = Replicas::new();
     replicas.write(0, &put(0, r#"{"a":0,"b":0}"#));
     let removal = patch(1, r#"{"a":null}"#).with_context(&replicas.context(0));
-    assert_eq!(replicas.try_write(1, &removal), Err(Rejection::BehindContext));
+    assert_eq!(
+        replicas.try_write(1, &removal),
+        Err(Rejection::BehindContext)
+    );
 }
 
 #[test]
@@ -373,7 +381,11 @@ fn renew(at: u64, end: u64) -> Request {
 #[test]
 fn write_without_ttl_keeps_concurrent_renewal() {
     let first = put(0, r#"{"a":0}"#);
-    for first in [first.clone().expiring_at(10), first.clone().expiring_at(90), first] {
+    for first in [
+        first.clone().expiring_at(10),
+        first.clone().expiring_at(90),
+        first,
+    ] {
         for write in [
             patch(4, r#"{"a":1}"#),
             patch(6, r#"{"a":null}"#),

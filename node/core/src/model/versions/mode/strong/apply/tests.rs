@@ -1,7 +1,7 @@
 //! Tests how operations change one strong key's state, without a cluster.
 
 use super::*;
-use crate::model::versions::strong::{RECENT_OPS_MIN, OPS_PER_EVICTION};
+use crate::model::versions::strong::{OPS_PER_EVICTION, RECENT_OPS_MIN};
 use crate::model::versions::{WRITER_RETENTION_MS, strong::Round};
 
 const NOW_MS: u64 = 1_000;
@@ -91,7 +91,10 @@ fn increment_rejects_overflow_and_non_canonical_numbers() {
         key.new_op(Update::Increment(i64::MAX)),
         incremented(2, i64::MAX - 3)
     );
-    assert_eq!(key.new_op(Update::Increment(4)), rejected(OpRejection::Overflow));
+    assert_eq!(
+        key.new_op(Update::Increment(4)),
+        rejected(OpRejection::Overflow)
+    );
     for text in [
         "",
         "a",
@@ -180,10 +183,16 @@ fn rejection_is_stored_if_other_proposer_may_retry() {
             may_run_elsewhere,
             ..command(7, set("w"))
         };
-        assert_eq!(key.run(&create, NOW_MS), rejected(OpRejection::ConditionFailed));
+        assert_eq!(
+            key.run(&create, NOW_MS),
+            rejected(OpRejection::ConditionFailed)
+        );
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(second == rejected(OpRejection::ConditionFailed), may_run_elsewhere);
+        assert_eq!(
+            second == rejected(OpRejection::ConditionFailed),
+            may_run_elsewhere
+        );
     }
 }
 
@@ -202,7 +211,10 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
         dedup_proof: anchor,
         ..add.clone()
     };
-    assert_eq!(key.run(&retry(DedupProof::SendTimeOnly), NOW_MS), OpResult::Unknown);
+    assert_eq!(
+        key.run(&retry(DedupProof::SendTimeOnly), NOW_MS),
+        OpResult::Unknown
+    );
     let sent = |sent_ms| StrongCommand {
         sent_ms,
         ..retry(DedupProof::SendTimeOnly)
@@ -227,7 +239,10 @@ fn op_sent_after_dedup_horizon_is_applied() {
         sent_ms,
         ..command(7, Update::Increment(1))
     };
-    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), incremented(81, 81));
+    assert_eq!(
+        forgot().run(&retry(NOW_MS + 1), NOW_MS),
+        incremented(81, 81)
+    );
     assert_eq!(forgot().run(&retry(0), NOW_MS), OpResult::Unknown);
     let later = NOW_MS + RECENT_WINDOW_MS + 1;
     assert_eq!(forgot().run(&retry(0), later), incremented(81, 81));
@@ -274,7 +289,10 @@ fn commands_of_one_proposal_apply_in_order() {
         &commands,
         NOW_MS,
     );
-    assert_eq!(results, [incremented(1, 1), incremented(2, 2), incremented(1, 1)]);
+    assert_eq!(
+        results,
+        [incremented(1, 1), incremented(2, 2), incremented(1, 1)]
+    );
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
 
