@@ -254,7 +254,7 @@ impl<D: Driver> LoadClient<D> {
                 owned.context = context;
                 shared.ledger.acknowledge(owned.record, owned.sequence);
                 shared.with_stats(|stats| {
-                    stats.record_success(OpKind::Put, ended - due, ended - started)
+                    stats.record_success(OpKind::Put, ended - due, ended - started);
                 });
                 Ok(())
             }

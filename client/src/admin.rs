@@ -70,19 +70,19 @@ impl Client {
 
 /// Sends a request, and extracts the result from the answer by matching it against the given pattern.
 macro_rules! send_request {
-    ($admin:expr, $request:expr, $effect:expr, $answer:pat => $result:expr) => {{
-        let failed = if $effect == Effect::Read {
-            Error::of_read
+    ($admin:expr, $request:expr, $idempotency:expr, $pattern:pat => $result:expr) => {{
+        let to_error = if $idempotency == Idempotency::Read {
+            Error::from_read
         } else {
             Error::from
         };
         let response = $admin
             .0
-            .call($request, $effect, None)
+            .call($request, $idempotency, None)
             .await
-            .map_err(failed)?;
-        let $answer = response else {
-            return Err(failed(unexpected_response(&response)));
+            .map_err(to_error)?;
+        let $pattern = response else {
+            return Err(to_error(unexpected_response(&response)));
         };
         Ok($result)
     }};
@@ -93,10 +93,10 @@ mod bulk_load;
 /// Sends a maintenance request, and returns its report.
 macro_rules! send_maintenance {
     ($admin:expr, $kind:ident $($fields:tt)?) => {
-        ask!(
+        send_request!(
             $admin,
-            MaintenanceRequest::$kind $($fields)?.within(0),
-            Effect::Read,
+            MaintenanceRequest::$kind $($fields)?.with_timeout(0),
+            Idempotency::Read,
             Response::Maintenance(MaintenanceReply::$kind(report)) => report
         )
     };

@@ -419,7 +419,7 @@ async fn second_process_on_same_data_dir_exits_with_error() {
 #[cfg(not(feature = "otlp"))]
 #[test]
 fn exporting_traces_without_otlp_feature_fails_startup() {
-    let dev = quorate_harness::DevCluster::idle();
+    let dev = quorate_harness::DevCluster::unstarted();
     let mut up = dev.dev_command(&["--detach", "--nodes", "1"]);
     up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");
     let output = up.output().unwrap();

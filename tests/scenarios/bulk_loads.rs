@@ -380,10 +380,10 @@ fn bulk_load_can_end_during_stalled_ring_change() {
         }
         match end {
             "cancel" => {
-                drop(apply_change(&mut cluster, BulkLoadChange::Cancel(bulk_load.ticket)).unwrap())
+                drop(apply_change(&mut cluster, BulkLoadChange::Cancel(bulk_load.ticket)).unwrap());
             }
             "swap" => {
-                drop(apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap())
+                drop(apply_change(&mut cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap());
             }
             _ => cluster.wait(25_000),
         }

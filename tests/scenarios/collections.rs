@@ -16,7 +16,7 @@ const SECTION_RECORDS: usize = 16;
 fn with_collection(mut options: Options) -> TestCluster {
     options.workload.keys = ITEMS as usize;
     options.data.collections = 1;
-    options.limits.chunk_records = SECTION_RECORDS;
+    options.limits.subrange_records = SECTION_RECORDS;
     let mut cluster = TestCluster::with_options(options);
     for item in 0..ITEMS {
         cluster.put(cluster.owner(item, 0), item, None);
@@ -319,7 +319,7 @@ fn missed_write_is_repaired_after_restart_without_full_scan() {
     let mut options = Options::fault_free(9);
     options.workload.keys = MANY_ITEMS as usize;
     options.data.collections = 1;
-    options.limits.chunk_records = SECTION_RECORDS;
+    options.limits.subrange_records = SECTION_RECORDS;
     options.anti_entropy.audit_pause = Duration::from_hours(1_000);
     let mut cluster = TestCluster::with_options(options);
     let owners = [0, 1, 2].map(|position| cluster.owner(0, position));

@@ -4,14 +4,14 @@
 //! acknowledged write. With all rules, it finds none.
 
 use quorate_core::model::versions::NewActorRule;
-use quorate_sim::exhaustive_search::{
+use quorate_sim::model_check::{
     self, Reports, gc,
     ring_change::{OwnerChange, TransitionRule},
 };
 
 /// Returns the length of the shortest history that loses a write if this rule for unique dots is left out.
 fn shortest_loss_without(rule: NewActorRule) -> usize {
-    let reports = exhaustive_search::dot_allocation(9, &[rule]);
+    let reports = model_check::dot_allocation(9, &[rule]);
     let lost = reports.lost_write();
     lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}"))
         .steps
@@ -49,18 +49,18 @@ fn search_finds_lost_write_without_dot_rule_for_received_records() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn search_finds_no_lost_write_or_reused_dot_with_all_rules() {
-    assert_no_violation(&exhaustive_search::dot_allocation(9, &[]));
+    assert_no_violation(&model_check::dot_allocation(9, &[]));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn retry_on_other_node_applies_once_in_all_short_histories() {
-    assert_no_violation(&exhaustive_search::retries(9));
+    assert_no_violation(&model_check::retries(9));
 }
 
 #[test]
 fn search_finds_double_apply_if_retries_get_new_timestamps() {
-    let reports = exhaustive_search::retries_with_new_timestamps(8);
+    let reports = model_check::retries_with_new_timestamps(8);
     let violation = reports.violation().expect("a late request wins");
     assert_eq!(violation.guarantee, "request applied twice");
 }

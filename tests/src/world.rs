@@ -388,7 +388,7 @@ impl World {
             Event::DiskCommit(node, boot) => self.commit(node, boot),
             Event::DiskRead(node, boot, command) => self.read(node, boot, *command),
             Event::DiskCompletions(node, boot, completions) => {
-                self.deliver_completions(node, boot, completions)
+                self.deliver_completions(node, boot, completions);
             }
             Event::Operation => self.step_workload(),
             Event::HedgeWrite(serial) => {
@@ -733,7 +733,7 @@ impl World {
             };
             match output {
                 Output::Send { to, class, message } => {
-                    self.check_and_send(node, &machine, to, class, message)
+                    self.check_and_send(node, &machine, to, class, message);
                 }
                 Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
                 Output::Store(command) => self.store(node, command),

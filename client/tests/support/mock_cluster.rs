@@ -299,7 +299,7 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
                     return None;
                 }
                 Reaction::SendInvalidBytes => {
-                    queue.send(Bytes::from_static(&[9; 64])).await.ok()?
+                    queue.send(Bytes::from_static(&[9; 64])).await.ok()?;
                 }
             }
         }

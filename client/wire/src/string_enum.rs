@@ -39,12 +39,12 @@ macro_rules! string_enum {
         }
 
         impl std::str::FromStr for $name {
-            type Err = $crate::words::UnknownWord;
+            type Err = $crate::string_enum::UnknownWord;
 
             fn from_str(word: &str) -> Result<Self, Self::Err> {
                 match word {
                     $($word => Ok(Self::$variant),)+
-                    _ => Err($crate::words::UnknownWord { expected: &[$($word),+] }),
+                    _ => Err($crate::string_enum::UnknownWord { expected: &[$($word),+] }),
                 }
             }
         }

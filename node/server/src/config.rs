@@ -73,7 +73,7 @@ pub struct NodeConfig {
     #[serde(default)]
     pub redis_pipeline: RedisPipeline,
     /// Whether Redis clients may load and run Lua scripts.
-    #[serde(default = "redis::scripts")]
+    #[serde(default = "redis::default_scripts")]
     pub redis_scripts: bool,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -93,7 +93,7 @@ pub struct NodeConfig {
     pub http_origins: Vec<String>,
     /// How long a stopped or drained node continues to serve requests, while
     /// `/health/ready` already returns 503.
-    #[serde(default = "drain_grace")]
+    #[serde(default = "default_drain_grace")]
     pub drain_grace: TimeSetting,
     /// The memory that the node may use. The default is half of what the machine or its cgroup allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,27 +122,27 @@ pub struct NodeConfig {
     pub sync_interval: Option<TimeSetting>,
     /// The free disk space below which the node accepts no new data. Deletes and
     /// messages between replicas continue, down to the store's own reserve of 16 times `table_size`.
-    #[serde(default = "disk_free_min")]
+    #[serde(default = "default_disk_free_min")]
     pub disk_free_min: SizeSetting,
     /// The size of the store's files (SSTables). Larger files mean fewer open files, but a larger disk
     /// reserve. A fjall data directory keeps the size with which it was created.
-    #[serde(default = "table_size")]
+    #[serde(default = "default_table_size")]
     pub table_size: SizeSetting,
     /// The most that the scrub (the check of all stored records) reads in a second.
-    #[serde(default = "scrub_per_second")]
+    #[serde(default = "default_scrub_per_second")]
     pub scrub_per_second: SizeSetting,
     /// The minimum age of a tombstone before garbage collection may delete it. The age does not affect
     /// correctness, since all owners have to agree to the deletion. At least 15 minutes, because nodes
     /// remember operation ids for that long.
-    #[serde(default = "tombstone_age")]
+    #[serde(default = "default_tombstone_age")]
     pub tombstone_age: TimeSetting,
     /// The maximum size of the hints for other nodes, on disk. Each hint counts as 256 bytes more
     /// than its content. Beyond the maximum, other nodes have to serve as fallbacks.
-    #[serde(default = "hint_space")]
+    #[serde(default = "default_hint_space")]
     pub hint_space: SizeSetting,
     /// The maximum size of the logs of all feeds, on disk. Beyond it, the largest log loses its oldest
     /// entries.
-    #[serde(default = "feed_space")]
+    #[serde(default = "default_feed_space")]
     pub feed_space: SizeSetting,
     /// The number of threads that serve requests, 1 to 256. The default is one less than the number of
     /// cores, which leaves one to the store, and at most 8.

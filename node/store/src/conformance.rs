@@ -367,14 +367,14 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
 macro_rules! conformance {
     ($($name:ident)*) => {
         mod memory {
-            $(#[test] fn $name() { super::$name(&mut super::Memory::default()); })*
+            $(#[test] fn $name() { super::$name(&mut super::MemoryFixture::default()); })*
         }
         mod fjall {
-            $(#[test] fn $name() { super::$name(&mut super::Disk::new(crate::EngineKind::Fjall)); })*
+            $(#[test] fn $name() { super::$name(&mut super::DiskFixture::new(crate::EngineKind::Fjall)); })*
         }
         #[cfg(feature = "rocksdb")]
         mod rocksdb {
-            $(#[test] fn $name() { super::$name(&mut super::Disk::new(crate::EngineKind::RocksDb)); })*
+            $(#[test] fn $name() { super::$name(&mut super::DiskFixture::new(crate::EngineKind::RocksDb)); })*
         }
     };
 }

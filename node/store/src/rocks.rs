@@ -70,7 +70,7 @@ pub(crate) fn open(
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
         Err(error) if error_class::needs_repair(&error) => {
-            drop(rocks.queue.request_repair(&[], &error))
+            drop(rocks.queue.request_repair(&[], &error));
         }
         Err(error) => return Err(open_error(error)),
     }

@@ -143,14 +143,7 @@ fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
     let pages: String = nodes.iter().map(|node| metrics(dev, *node)).collect();
     let samples = pages.lines().filter(|line| line.starts_with(name));
     samples
-        .map(|line| {
-            json_line
-                .rsplit_once(' ')
-                .unwrap()
-                .1
-                .parse::<u64>()
-                .unwrap()
-        })
+        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
         .sum()
 }
 

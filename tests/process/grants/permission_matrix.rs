@@ -89,7 +89,7 @@ const TIMEOUT_MS: u32 = 30_000;
 macro_rules! rows {
     ($type:ty: $($pattern:pat => $rows:expr,)+) => {{
         let _: fn(&$type) = |request| match request { $($pattern)|+ => {} };
-        let mut all = Vec::<(Need, $type)>::new();
+        let mut all = Vec::<(Permission, $type)>::new();
         $(for row in $rows {
             assert!(matches!(row.1, $pattern));
             all.push(row);

@@ -171,7 +171,7 @@ impl HttpClient {
         assert!(text.ends_with("# EOF\n"), "OpenMetrics ends so");
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let samples = lines.map(|line| {
-            let (name, value) = json_line.rsplit_once(' ').unwrap();
+            let (name, value) = line.rsplit_once(' ').unwrap();
             (name.to_owned(), value.parse().unwrap())
         });
         samples.collect()

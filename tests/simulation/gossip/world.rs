@@ -122,7 +122,7 @@ impl GossipWorld {
                 ScheduledEvent::Wake(at) => self.wake(at),
                 ScheduledEvent::Deliver(from, to, message) => match self.paused.get_mut(&to) {
                     Some(inbox) if inbox.len() < PAUSED_INBOX_MAX => {
-                        inbox.push_back((from, message))
+                        inbox.push_back((from, message));
                     }
                     Some(_) => {}
                     None => self.deliver(from, to, message),

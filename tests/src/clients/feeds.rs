@@ -363,7 +363,7 @@ impl World {
                     Some(None) => break,
                     Some(Some(difference)) => last_error = difference,
                     None if last_error.is_empty() => {
-                        "no page is current".clone_into(&mut last_error)
+                        "no page is current".clone_into(&mut last_error);
                     }
                     None => {}
                 }

@@ -64,7 +64,7 @@ pub(crate) fn restrict_to_redis(mut action: RegisterOp) -> RegisterOp {
         RegisterOp::Set(None, _) => return RegisterOp::DeleteIfPresent,
         RegisterOp::Renew | RegisterOp::Patch(..) => return RegisterOp::Get,
         RegisterOp::Set(Some(_), condition) if *condition != Precondition::Absent => {
-            *condition = Precondition::Any
+            *condition = Precondition::Any;
         }
         RegisterOp::Set(..)
         | RegisterOp::Get

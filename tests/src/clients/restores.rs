@@ -235,7 +235,7 @@ fn invalid_write(rng: &mut Rng, mode: Mode, mut write: WriteRequest) -> Request 
         (1, _) => write.value = None,
         (2, _) => write.restore = Some(Box::default()),
         (3, _) => {
-            write.update = *rng.pick(&[UpdateKind::Renew, UpdateKind::Add, UpdateKind::Expire])
+            write.update = *rng.pick(&[UpdateKind::Renew, UpdateKind::Add, UpdateKind::Expire]);
         }
         (4, _) => {
             write.condition = Condition::IfMatch;

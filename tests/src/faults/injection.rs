@@ -134,17 +134,13 @@ impl World {
             }
             Fault::SlowDisk(node, duration) => {
                 self.processes[node].disk.set_slow(true);
-                self.queue.push(
-                    self.now + duration,
-                    Event::FaultEnd(FaultEnd::SlowDisk(node)),
-                );
+                let end = Event::FaultEnd(FaultEnd::SlowDisk(node));
+                self.queue.push(self.now + duration, end);
             }
             Fault::HangingReads(node, duration) => {
                 self.hang_reads(node);
-                self.queue.push(
-                    self.now + duration,
-                    Event::FaultEnd(FaultEnd::HangingReads(node)),
-                );
+                let end = Event::FaultEnd(FaultEnd::HangingReads(node));
+                self.queue.push(self.now + duration, end);
             }
             Fault::FsyncError(node, duration) => {
                 if self.processes[node].machine.is_some() {
@@ -155,17 +151,13 @@ impl World {
             }
             Fault::DiskFull(node, duration) => {
                 self.processes[node].disk.set_full(true);
-                self.queue.push(
-                    self.now + duration,
-                    Event::FaultEnd(FaultEnd::DiskFull(node)),
-                );
+                let end = Event::FaultEnd(FaultEnd::DiskFull(node));
+                self.queue.push(self.now + duration, end);
             }
             Fault::DiskLow(node, duration) => {
                 self.processes[node].set_disk_low(true);
-                self.queue.push(
-                    self.now + duration,
-                    Event::FaultEnd(FaultEnd::DiskLow(node)),
-                );
+                let end = Event::FaultEnd(FaultEnd::DiskLow(node));
+                self.queue.push(self.now + duration, end);
             }
             Fault::StallLinks(links, duration) => {
                 for (from, to) in links {
@@ -190,7 +182,7 @@ impl World {
                 self.send_request(attempt);
             }
             Fault::CorruptAmidPartitions(key, duration) => {
-                self.corrupt_amid_partitions(key, duration)
+                self.corrupt_amid_partitions(key, duration);
             }
             Fault::LoseDisk(node) => self.lose_disk(node),
             Fault::LoseNode => self.lose_node(),

@@ -58,7 +58,7 @@ impl World {
         match config.phase {
             Phase::Moving if kind == 0 => self.crash_lagging_owner(old, &config.ring),
             Phase::Moving if !left.is_empty() => {
-                self.strand_hints_on_leaver(left[0], old, &config.ring)
+                self.strand_hints_on_leaver(left[0], old, &config.ring);
             }
             Phase::Stable if kind != 0 && !left.is_empty() => {
                 let duration = self.ring_fault_rng.between(3_000, 12_000) * MS;

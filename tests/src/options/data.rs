@@ -75,7 +75,7 @@ impl Options {
         let limits = &mut self.limits;
         limits.query_fetch_max = *rng.pick(&[1, 4, 16, limits.query_fetch_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
-        limits.chunk_records = *rng.pick(&[2, 4, 16, limits.chunk_records]);
+        limits.subrange_records = *rng.pick(&[2, 4, 16, limits.subrange_records]);
         // Ring changes often cross the sizes 4 to 7.
         let usual = limits.tree_depth_thresholds;
         limits.tree_depth_thresholds =

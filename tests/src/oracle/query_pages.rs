@@ -208,7 +208,7 @@ impl World {
             };
             (
                 entries.len(),
-                limits.chunk_records * portions.subranges_listed,
+                limits.subrange_records * portions.subranges_listed,
             )
         } else {
             return;

@@ -114,10 +114,10 @@ impl MemberHistory {
 
     /// Checks that a value is not removed, and has the expiry of its latest renewal.
     fn check_value(&self, version: &Version, read: MemberResponse<'_>) -> CheckResult {
-        let wrote = |write: &&MemberWrite| {
+        let is_source = |write: &&MemberWrite| {
             write.op_id == version.op_id && write.effect == WriteEffect::of(version)
         };
-        let Some(write) = self.writes.iter().find(wrote) else {
+        let Some(write) = self.writes.iter().find(is_source) else {
             return read.violation("no add or put has written a value");
         };
         let expiry = version.expires_at_ms.map(WriteEffect::Expiry);

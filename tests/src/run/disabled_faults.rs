@@ -22,7 +22,7 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     ("clog", |o| o.disabled_faults.push("clog")),
     ("clock", |o| o.disabled_faults.push("clock")),
     ("isolated_start", |o| {
-        o.disabled_faults.push("isolated_start")
+        o.disabled_faults.push("isolated_start");
     }),
     ("slow_disk", |o| o.disabled_faults.push("slow_disk")),
     ("disk_full", |o| o.disabled_faults.push("disk_full")),

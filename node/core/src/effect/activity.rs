@@ -243,7 +243,7 @@ impl RequestTracker {
         kind: CallKind,
     ) {
         self.for_each_timeline(operation, |timeline| {
-            timeline.record_response(node, kind, now)
+            timeline.record_response(node, kind, now);
         });
     }
 

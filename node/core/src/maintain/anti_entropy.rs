@@ -140,7 +140,7 @@ impl AntiEntropy {
             forest,
             sections: Sections::new(
                 RecordHasher::new(&cluster.context_key, cluster.me),
-                cluster.limits.chunk_records,
+                cluster.limits.subrange_records,
             ),
             rebuild: RebuildMonitor::default(),
             shared_ranges: SharedRanges::default(),

@@ -172,7 +172,7 @@ impl HandoffOp {
                     copy.disposition = Some(Disposition::Delete(HandoffOutcome::Unreadable));
                 }
                 LocalRecord::Present(_) if copy.has_missed_gc(cx) => {
-                    copy.disposition = Some(Disposition::Quarantine)
+                    copy.disposition = Some(Disposition::Quarantine);
                 }
                 decoded @ LocalRecord::Present(_) => copy.decoded = decoded,
             }

@@ -63,7 +63,7 @@ pub struct Limits {
     pub queries_max: usize,
     /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks. It is
     /// also the mean length of the sections of a collection.
-    pub chunk_records: usize,
+    pub subrange_records: usize,
     /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
     /// replicas, the default gives each node between 2^16 and 2^20 leaves.
     pub tree_depth_thresholds: [u32; 2],
@@ -163,7 +163,7 @@ impl Default for Limits {
             query_records_max: 10_000,
             query_fetch_max: 1_000,
             queries_max: 1_024,
-            chunk_records: 512,
+            subrange_records: 512,
             tree_depth_thresholds: [48, 768],
             recent_increments: 128,
             counter_shards_max: 256,

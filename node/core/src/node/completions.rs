@@ -56,7 +56,7 @@ impl Components {
             },
             Completion::DiskFull { io_id } => self.on_write_rejected(shared, io_id),
             Completion::Scanned { io_id, items, more } => {
-                self.route_page(shared, io_id, items, more)
+                self.route_page(shared, io_id, items, more);
             }
             Completion::Failed { reason, .. } => {
                 self.store_failed = true;
@@ -201,7 +201,7 @@ impl Components {
                 self.drive_cleanup(cx);
             }
             Some(ScanPurpose::Quarantine) => {
-                self.directory.on_quarantine_page(cx, io_id, page, more)
+                self.directory.on_quarantine_page(cx, io_id, page, more);
             }
             Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, io_id, page, more),
             None => {}

@@ -148,10 +148,10 @@ impl Components {
             }
             Caller::Op(handle) => cx.out.notify(handle, Notice::JobDone(done)),
             Caller::BulkItem(handle, number) => {
-                cx.out.notify(handle, Notice::BulkItemDone(number, done))
+                cx.out.notify(handle, Notice::BulkItemDone(number, done));
             }
             Caller::Peer(node, id) => {
-                peer_requests::send_write_verdict(cx, node, id, record_key, done)
+                peer_requests::send_write_verdict(cx, node, id, record_key, done);
             }
             Caller::Proposer(node, id) => {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);

@@ -36,7 +36,7 @@ impl Replica {
         match self.queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
             Some(limit) if entry.is_reading => {
-                self.reject_at_limit(caller, location.clone(), limit)
+                self.reject_at_limit(caller, location.clone(), limit);
             }
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {

@@ -72,6 +72,6 @@ impl<C: Call> Operation for PollNodesOp<C> {
 
 impl<C: Call> fmt::Debug for PollNodesOp<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Survey").field(&self.responses).finish()
+        f.debug_tuple("PollNodesOp").field(&self.responses).finish()
     }
 }

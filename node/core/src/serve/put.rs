@@ -138,7 +138,7 @@ impl WriteOp {
                 }
                 // The local disk has rejected the record, but W other nodes may still store it.
                 JobResult::Rejected(Rejection::Limit(limit)) => {
-                    cx.out.event(Event::Rejected { limit })
+                    cx.out.event(Event::Rejected { limit });
                 }
                 JobResult::Read(LocalRecord::Present(latest))
                     if applied.is_included_in(&latest) =>

@@ -153,9 +153,9 @@ impl CommandSpec {
                 argv.get(1..=last)?.iter().step_by(step.into())
             }
             KeyPositions::Counted(at) => {
-                let (count, args) = argv.get(usize::from(at)..)?.split_first()?;
+                let (count, keys) = argv.get(usize::from(at)..)?.split_first()?;
                 let count: usize = std::str::from_utf8(count).ok()?.parse().ok()?;
-                args.get(..count)?.iter().step_by(1)
+                keys.get(..count)?.iter().step_by(1)
             }
         })
     }
@@ -199,7 +199,7 @@ impl CommandSpec {
             CostModel::Linear | CostModel::Bits => {}
             // A tiny argument can cause any amount of work, so assume the most.
             CostModel::Offset | CostModel::Count | CostModel::Pattern => {
-                step.cost_bytes = ARGUMENT_BYTES_MAX
+                step.cost_bytes = ARGUMENT_BYTES_MAX;
             }
         }
         step

@@ -249,9 +249,9 @@ fn unknown_command(argv: &[Bytes]) -> Reply {
         |word: &Bytes| -> String { String::from_utf8_lossy(word).chars().take(128).collect() };
     let quoted = |word| format!("'{}' ", excerpt(word));
     let name = argv.first().map(excerpt).unwrap_or_default();
-    let args: String = argv.iter().skip(1).take(8).map(quoted).collect();
+    let arguments: String = argv.iter().skip(1).take(8).map(quoted).collect();
     Reply::error(&format!(
-        "unknown command '{name}', with args beginning with: {args}"
+        "unknown command '{name}', with args beginning with: {arguments}"
     ))
 }
 

@@ -209,9 +209,9 @@ pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     };
     let mut removed = 0;
     let mut keep = |element: &Bytes| {
-        let removes = removed < max && *element == args[1];
-        removed += usize::from(removes);
-        !removes
+        let is_match = removed < max && *element == args[1];
+        removed += usize::from(is_match);
+        !is_match
     };
     if count < 0 {
         let mut kept: Elements = elements.drain(..).rev().filter(|e| keep(e)).collect();

@@ -191,7 +191,7 @@ impl ValueBuilder {
             (Element::Field(name, text, _), Some(Value::Hash(hash))) => _ = hash.insert(name, text),
             (Element::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
             (Element::ZsetMember(name, score), Some(Value::Zset(set))) => {
-                _ = set.insert(name, score)
+                _ = set.insert(name, score);
             }
             (Element::ListItem(text), Some(Value::List(list))) => list.push_back(text),
             (Element::String(text), first) => *first = Some(Value::String(text)),

@@ -51,14 +51,14 @@ impl KeyAccess {
         &mut self,
         lua: &Lua,
         meter: &mut Meter,
-        args: MultiValue,
+        lua_args: MultiValue,
     ) -> Result<LuaValue> {
         self.calls += 1;
         if self.calls > CALLS_MAX {
             return Err(meter.limit_error(&format!("{CALLS_MAX} commands")));
         }
         let mut converter = self.converter(lua, meter);
-        let argv = args.iter().map(|value| converter.argument(value));
+        let argv = lua_args.iter().map(|value| converter.argument(value));
         let reply = match argv.collect::<Result<Option<Vec<_>>>>()? {
             None => Reply::error("Lua redis lib command arguments must be strings or integers"),
             Some(argv) if argv.is_empty() => {
@@ -97,16 +97,16 @@ impl KeyAccess {
             }
             Err(_) => return Ok(wrong_arity()),
         };
-        let args = &argv[1..];
+        let arguments = &argv[1..];
         let is_forbidden = command.writes() && !self.writes;
         match command.handler {
             Handler::Key(apply, split) => {
-                self.check_keys(split.parts(args).map(|part| &part[0]), meter)?;
+                self.check_keys(split.parts(arguments).map(|part| &part[0]), meter)?;
                 if is_forbidden {
                     return Ok(read_only());
                 }
                 let mut replies = Vec::new();
-                for part in split.parts(args) {
+                for part in split.parts(arguments) {
                     let step = command.partial_step(apply, part[1..].to_vec());
                     replies.push(self.run(&step, self.cost(command, &part[1..]), meter)?);
                 }
@@ -118,14 +118,14 @@ impl KeyAccess {
             // A script cannot wait, so a blocking pop makes one attempt.
             Handler::Pop(pop) => {
                 self.check_keys(command.keys_of(argv).into_iter().flatten(), meter)?;
-                if let Err(error) = BlockingPop::parse_args(args) {
+                if let Err(error) = BlockingPop::parse_args(arguments) {
                     return Ok(error);
                 }
                 if is_forbidden {
                     return Ok(read_only());
                 }
                 self.run(
-                    &pop.attempt(args[0].clone()),
+                    &pop.attempt(arguments[0].clone()),
                     self.cost(command, &[]),
                     meter,
                 )
@@ -134,7 +134,7 @@ impl KeyAccess {
                 &format!("'{}' uses several keys", command.name),
                 meter,
             )),
-            Handler::Server(command) => Ok(self.run_keyless(command, args)),
+            Handler::Server(command) => Ok(self.run_keyless(command, arguments)),
             Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => Ok(not_allowed()),
         }
     }

@@ -29,7 +29,7 @@ const NO_MEMORY: &str = "not enough memory";
 const CATCH_STEPS: usize = 200;
 
 thread_local! {
-    static IDLE: RefCell<Option<LuaVm>> = const { RefCell::new(None) };
+    static IDLE_VM: RefCell<Option<LuaVm>> = const { RefCell::new(None) };
 }
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
@@ -83,7 +83,7 @@ pub(super) fn run(
     meter: Meter,
 ) -> ScriptOutcome {
     // The machine is taken out while it runs, so that a panic drops it.
-    let vm = IDLE.take().unwrap_or_else(|| {
+    let vm = IDLE_VM.take().unwrap_or_else(|| {
         LuaVm::new().expect("the library is valid, and has no limit of memory yet")
     });
     vm.running.replace(Some(RunState {
@@ -104,7 +104,7 @@ pub(super) fn run(
     let result = result.unwrap_or_else(|_| Err(run.meter.out_of_memory().to_string()));
     let is_clean = vm.set_arguments(Value::Nil, Value::Nil).is_ok();
     if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
-        IDLE.set(Some(vm));
+        IDLE_VM.set(Some(vm));
     }
     ScriptOutcome {
         result: run.meter.abort_error.map_or(result, Err),

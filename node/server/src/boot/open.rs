@@ -92,10 +92,7 @@ pub(super) fn boot(
     let files = usize::try_from(process::raise_open_file_limit()?).unwrap_or(usize::MAX);
     let credentials = read_credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let KeyFile {
-        secret,
-        token_keys: tokens,
-    } = read_key_file(&config.tls.cluster_key)?;
+    let KeyFile { secret, token_keys } = read_key_file(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -106,32 +103,21 @@ pub(super) fn boot(
         seed_addresses: seed_addresses(config),
         partition: NetworkPartition::from_config(config),
     };
-    let mut membership_file = MembershipFile::read(config, cluster);
+    let mut membership = MembershipFile::read(config, cluster);
     let kind = choose_engine(config)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, welcome) = store::open(
-        config,
-        &joiner,
-        &mut membership_file,
-        store_options,
-        before_wait,
-    )?;
+    let (mut engine, opened, welcome) =
+        store::open(config, &joiner, &mut membership, store_options, before_wait)?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_stored_version(config, &engine)?;
     rejoin::reject_clone(&config.data_dir)?;
     rejoin::resolve_cluster_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
     let site = bootstrap::bind_site(config, &engine, &me.site)?;
-    let discovered = bootstrap::discover_cluster(
-        config,
-        &mut engine,
-        cluster,
-        &joiner,
-        &membership_file,
-        welcome,
-    )?;
+    let discovered =
+        bootstrap::discover_cluster(config, &mut engine, cluster, &joiner, &membership, welcome)?;
     let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
     let bootstrap_info = rejoin::bootstrap_info(&config.data_dir, bootstrap_ms)?;
     let writes = discovered
@@ -140,8 +126,8 @@ pub(super) fn boot(
         .chain(site)
         .collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
-    if !membership_file.exists() {
-        membership_file.save(&joiner.seed_addresses);
+    if !membership.exists() {
+        membership.save(&joiner.seed_addresses);
     }
     let stored_ring =
         StoredRing::read(|key| read_meta(config, &engine, key).map_err(StoredRingError::Store))
@@ -192,8 +178,8 @@ pub(super) fn boot(
         me: me.id,
         site: me.site,
         endpoint_keys: keys,
-        tokens: TokenVerifier::new(tokens),
-        membership_file,
+        tokens: TokenVerifier::new(token_keys),
+        membership_file: membership,
     })
 }
 

@@ -124,7 +124,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         }
         Event::UnreadableConfig { reason } => tracing::debug!(reason, "unreadable configuration"),
         Event::UnreadableMetadata(state) => {
-            tracing::warn!(state, "discarded state that cannot be decoded")
+            tracing::warn!(state, "discarded state that cannot be decoded");
         }
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),

@@ -38,7 +38,7 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
                     .on_peer_claim(from, key, turn);
             }
             Some(Broadcast::ReleaseTurn { key }) => {
-                frontend.key_queues.contention.on_peer_release(from, key)
+                frontend.key_queues.contention.on_peer_release(from, key);
             }
             None => drop(frontend.host.metrics.undecodable_messages.inc()),
         }

@@ -98,11 +98,11 @@ fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
 /// Answers `COMMAND`.
 pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
     let all = || Reply::Array(COMMANDS.iter().map(describe_command).collect());
-    let Some((subcommand, argv)) = args.split_first() else {
+    let Some((subcommand, operands)) = args.split_first() else {
         return Ok(all());
     };
     let describe = |name: &Bytes| lookup(name).map_or(Reply::Nil, describe_command);
-    match (&subcommand.to_ascii_lowercase()[..], argv) {
+    match (&subcommand.to_ascii_lowercase()[..], operands) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
         // Each description takes a hundred times the memory of its name.
@@ -110,7 +110,7 @@ pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
             "COMMAND INFO has too many names; without names it describes all commands",
         )),
         (b"info", names) => Ok(Reply::Array(names.iter().map(describe).collect())),
-        (b"getkeys", [_, ..]) => on_getkeys(argv),
+        (b"getkeys", [_, ..]) => on_getkeys(operands),
         (b"list", []) => {
             let names = COMMANDS.iter().map(|command| Reply::text(command.name));
             Ok(Reply::Array(names.collect()))

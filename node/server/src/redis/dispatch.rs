@@ -51,17 +51,19 @@ impl RedisSession {
         argv: &[Bytes],
         nesting: Nesting,
     ) -> Result<PendingReply, Reply> {
-        let args = &argv[1..];
+        let arguments = &argv[1..];
         // The rarer handlers are boxed, so that an idle connection does not hold the state of each.
         let reply = match command.handler {
             Handler::Key(..) => return self.on_key_command(command, argv).await,
-            Handler::Script(source) => return Box::pin(self.on_eval(command, source, args)).await,
+            Handler::Script(source) => {
+                return Box::pin(self.on_eval(command, source, arguments)).await;
+            }
             Handler::Pop(pop) => {
                 let may_wait = nesting == Nesting::TopLevel;
-                Box::pin(self.on_blocking_pop(pop, command.name, args, may_wait)).await
+                Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
-            Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, args)).await,
-            Handler::Server(command) => Box::pin(self.on_server_command(command, args)).await,
+            Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, arguments)).await,
+            Handler::Server(command) => Box::pin(self.on_server_command(command, arguments)).await,
             Handler::CrossKey => Err(cross_key_error(command)),
             // At the top level, the callers have handled these.
             Handler::Exec | Handler::Subscription(_) => Err(not_in_multi_error(command)),

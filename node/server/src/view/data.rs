@@ -115,17 +115,17 @@ impl<'a> BucketKeyView<'a> {
 pub struct VersionView<'a> {
     dot: &'a str,
     written_at: String,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
     op_id: String,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
     #[serde(flatten)]
     value: Option<ValueView<'a>>,
     #[serde(skip_serializing_if = "Not::not")]
     tombstone: bool,
     /// The number of conflicting fields that `conflicts` omits, because their pointers are too long.
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     omitted_conflicts: Option<u32>,
 }
 
@@ -195,12 +195,12 @@ pub struct ReadView<'a> {
     key: BucketKeyView<'a>,
     found: bool,
     siblings: Vec<VersionView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<ConflictsView<'a>>,
     replicas: Replicas,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<String>,
 }
 
@@ -235,9 +235,9 @@ pub struct ItemView<'a> {
     sort: Option<SortView<'a>>,
     context: String,
     siblings: Vec<VersionView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<ConflictsView<'a>>,
-    #[serde(skip_serializing_if = "Option::is_zero")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
 }
 

@@ -159,7 +159,7 @@ fn compact_lines(text: &str, bytes_max: usize) -> String {
     let mut known = BTreeSet::new();
     let mut bytes = 0;
     let lines = text.lines().rev();
-    let lines = lines.filter(|line| known.insert(json_line.rsplit_once(' ').map(|(key, _)| key)));
+    let lines = lines.filter(|line| known.insert(line.rsplit_once(' ').map(|(key, _)| key)));
     let fits = |line: &&str| {
         bytes += line.len() + 1;
         bytes <= bytes_max

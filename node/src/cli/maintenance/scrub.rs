@@ -98,7 +98,7 @@ impl ScrubArgs {
             })?;
             return Ok(0);
         }
-        let mut notes = WaitNotes::default();
+        let mut wait_notes = WaitNotes::default();
         let mut checked = Instant::now();
         loop {
             let unfinished = unfinished_nodes(&rows, &awaited);
@@ -131,7 +131,7 @@ impl ScrubArgs {
             let jobs = rows
                 .iter()
                 .filter_map(|row| Some((row.node.as_str(), row.progress?)));
-            notes.report_jobs(&message, jobs);
+            wait_notes.report_jobs(&message, jobs);
             tokio::time::sleep(POLL_INTERVAL).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.

@@ -181,7 +181,7 @@ impl MaintenanceQueue {
         self.update(|state| {
             _ = state
                 .repair_request
-                .get_or_insert(RepairRequest { key, error })
+                .get_or_insert(RepairRequest { key, error });
         });
         WriteError::NeedsRepair
     }

@@ -279,7 +279,7 @@ impl DiskReader {
     /// higher than all earlier ones has no effect.
     pub fn compact(&self, request_seq: u64) {
         self.queue().update(|state| {
-            state.requested_compaction = state.requested_compaction.max(request_seq)
+            state.requested_compaction = state.requested_compaction.max(request_seq);
         });
     }
 

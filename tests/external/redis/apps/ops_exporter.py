@@ -13,7 +13,7 @@ WANTED = "up uptime_in_seconds connected_clients memory_used_bytes commands_proc
 
 def scrape():
     text = urllib.request.urlopen("http://%s:%d/metrics" % address).read().decode()
-    figures = dict(json_line.rsplit(" ", 1) for line in text.splitlines())
+    figures = dict(line.rsplit(" ", 1) for line in text.splitlines())
     check("missing", [name for name in WANTED if f"redis_{name}" not in figures], [])
     # A node that has just started may have an uptime of 0.
     zero = {name for name in WANTED if float(figures[f"redis_{name}"]) == 0}

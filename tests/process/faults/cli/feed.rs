@@ -102,14 +102,10 @@ fn incremental_backup_uses_feed_instead_of_listing() {
         let is_listing = |line: &&str| line.starts_with(r#"quorate_requests_total{op="keys""#);
         let of_node = |number| {
             let metrics = metrics(&dev, number);
-            let counts = metrics.lines().filter(is_listing).map(|line| {
-                json_line
-                    .rsplit(' ')
-                    .next()
-                    .unwrap()
-                    .parse::<usize>()
-                    .unwrap()
-            });
+            let counts = metrics
+                .lines()
+                .filter(is_listing)
+                .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
             counts.sum::<usize>()
         };
         (1..=3).map(of_node).sum()

@@ -48,7 +48,7 @@ impl RustDriver {
         match verb {
             "connect" => self.state = ClientState::new(self.state.profile.clone(), args),
             "begin" => {
-                self.background_call = Some(self.spawn(text(&args.positional.remove(0)), args))
+                self.background_call = Some(self.spawn(text(&args.positional.remove(0)), args));
             }
             "finish" => return self.background_call.take().unwrap().await.unwrap(),
             _ => return self.spawn(verb.to_owned(), args).await.unwrap(),

@@ -9,14 +9,14 @@ import textwrap
 CRATES = ["ring/src", "gossip/src", "client/wire/src", "node/core/src"]
 # Reports for operators, in which the previous release skips unknown fields without harm.
 REPORTS = {"NodeStatus", "Version"}
-TYPE = re.compile(r"((?:words! \{\s*)?(?:#\[[^\]]*\]\s*)*)^( *)(?:pub\S* )?(struct|enum) (\w+)[^\n]*\{\n(.*?)^\2\}", re.M | re.S)
+TYPE = re.compile(r"((?:(?:string_enum|words)! \{\s*)?(?:#\[[^\]]*\]\s*)*)^( *)(?:pub\S* )?(struct|enum) (\w+)[^\n]*\{\n(.*?)^\2\}", re.M | re.S)
 MEMBER = re.compile(r'((?:#\[[^\n]*\]\s*)*)^( +)(?:pub\S* )?(\w+)(?: = "([\w-]+)")?(?:[:,(]| \{| = \d)', re.M)
 
 command = ["git", "grep", "-hv", r"^\s*//", sys.argv[1], "--", *(f":/{crate}/*.rs" for crate in CRATES)]
 source = subprocess.run(command, check=True, capture_output=True, text=True).stdout
 types = {"Result": ["Ok", "Err"], "Duration": ["secs", "nanos"], "RangeInclusive": ["start", "end"]}
 for attributes, indent, kind, name, body in TYPE.findall(source):
-    if "Serialize" not in attributes and "words!" not in attributes:
+    if not re.search("Serialize|string_enum!|words!", attributes):
         continue
     words = types.setdefault(name, ["*"] if name in REPORTS else [])
     for own, depth, word, spelling in MEMBER.findall(body):

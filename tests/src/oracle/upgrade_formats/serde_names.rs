@@ -92,7 +92,7 @@ impl NameChecker {
 
 macro_rules! scalars {
     ($($method:ident($($argument:ty)?))*) => {$(
-        fn $method(self $(, _: $argument)?) -> Result<(), New> {
+        fn $method(self $(, _: $argument)?) -> Result<(), UnknownName> {
             Ok(())
         }
     )*};
@@ -203,19 +203,19 @@ impl Serializer for NameChecker {
 
 macro_rules! containers {
     ($($kind:ident [$($method:ident)*] $($named:ident)?;)*) => {$(
-        impl ser::$kind for Walk {
+        impl ser::$kind for NameChecker {
             type Ok = ();
-            type Error = New;
+            type Error = UnknownName;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), New> {
+            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), UnknownName> {
                 value.serialize(*self)
             })*
 
-            $(fn $named<T: Serialize + ?Sized>(&mut self, field: &'static str, value: &T) -> Result<(), New> {
+            $(fn $named<T: Serialize + ?Sized>(&mut self, field: &'static str, value: &T) -> Result<(), UnknownName> {
                 self.visit(field, value)
             })?
 
-            fn end(self) -> Result<(), New> {
+            fn end(self) -> Result<(), UnknownName> {
                 Ok(())
             }
         }

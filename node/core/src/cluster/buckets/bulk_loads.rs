@@ -305,7 +305,7 @@ impl Catalogue {
                 entry.bulk_state.writes_stopped_in = Some(epoch);
             }
             BulkLoadChange::Free(generation) => {
-                drop(take_retained(&mut bulk_loads, name, Some(generation))?)
+                drop(take_retained(&mut bulk_loads, name, Some(generation))?);
             }
         }
         let mut info = BucketInfo::clone(&entry.info);

@@ -57,7 +57,7 @@ impl AntiEntropy {
                 ..
             } => {
                 let mode = LeafScanMode::Keys(
-                    cx.limits.chunk_records
+                    cx.limits.subrange_records
                         * shared_ranges::batch_limits(cx.cluster, from).subranges_listed,
                 );
                 PendingResponse::start_leaf_scan(
@@ -78,7 +78,7 @@ impl AntiEntropy {
             } => {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
-                let mode = LeafScanMode::PeerSubranges(ends, cx.limits.chunk_records);
+                let mode = LeafScanMode::PeerSubranges(ends, cx.limits.subrange_records);
                 PendingResponse::start_leaf_scan(
                     cx,
                     &trees,

@@ -282,7 +282,7 @@ impl Session {
         match stop {
             None => {}
             after if batch.subrange_leaves.is_some() => {
-                batch.ranges.push_front(KeyRange { after, until })
+                batch.ranges.push_front(KeyRange { after, until });
             }
             after => batch.subrange_cursor = after,
         }
@@ -435,7 +435,7 @@ impl Session {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
         let placement = self.placement;
-        let records = cx.limits.chunk_records;
+        let records = cx.limits.subrange_records;
         let epoch = cx.cluster.ring.epoch();
         let (range, mode) = match &self.phase {
             SessionPhase::ListKeys {

@@ -28,7 +28,7 @@ pub(super) fn pending_maintenance(
         pending.push(DueWork {
             kind,
             unix_second: second,
-        })
+        });
     };
     if let Some(at_ms) = state.expires_at_ms() {
         add(DueKind::Expiry, at_ms.div_ceil(1_000));

@@ -105,7 +105,7 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::TransferShare { percent } => {
-            transfer_share::begin(cx, origin, percent, short_deadline)?
+            transfer_share::begin(cx, origin, percent, short_deadline)?;
         }
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
@@ -119,14 +119,8 @@ pub(crate) fn begin(
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
-            poll_nodes(
-                cx,
-                origin,
-                nodes,
-                &AskTop,
-                short_deadline,
-                activity::report_top,
-            );
+            let report = activity::report_top;
+            poll_nodes(cx, origin, nodes, &AskTop, short_deadline, report);
         }
         MaintenanceRequest::Slow { limit } => {
             if !(1..=SLOW_REQUESTS_MAX).contains(&limit) {

@@ -174,7 +174,7 @@ impl Folder {
         };
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                self.check_empty_or_backup(path)?
+                self.check_empty_or_backup(path)?;
             }
             Err(error) => return Err(self.io_failure("", &error)),
             Ok(()) => {}
@@ -389,7 +389,7 @@ fn objects(url: &str) -> Result<Files, Failure> {
 fn objects(url: &str) -> Result<Files, Failure> {
     Err(Failure::usage(format!(
         "{url}: {}",
-        quorate_server::config::build::missing_feature("object stores", "object-store")
+        quorate_server::config::build_info::missing_feature("object stores", "object-store")
     )))
 }
 

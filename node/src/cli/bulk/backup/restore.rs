@@ -504,12 +504,12 @@ impl RestoreArgs {
         let settings = &dest.backup.settings;
         let mut selection = dest.keys.selection();
         let corruption = RefCell::new(BackupCorruption::default());
-        let mut writes = writer
+        let mut pending = writer
             .clone()
             .map(|writer| RestoreWrites::new(writer, checkpoint, tally));
         for ((_, key), found) in chain.records(&settings.name, &corruption) {
-            if let Some(writes) = &mut writes {
-                writes.on_record_scanned(&mut counts, totals).await?;
+            if let Some(pending) = &mut pending {
+                pending.on_record_scanned(&mut counts, totals).await?;
             }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
@@ -524,7 +524,7 @@ impl RestoreArgs {
                     continue;
                 }
             };
-            let Some(writes) = &mut writes else {
+            let Some(pending) = &mut pending else {
                 let outcome = if start.is_some_and(|start| record.has_expired(start.now_ms())) {
                     Ok(RecordResult::Expired)
                 } else {
@@ -533,10 +533,10 @@ impl RestoreArgs {
                 counts.record(Ok((record, outcome)), totals)?;
                 continue;
             };
-            writes.push(record, &mut counts, totals).await?;
+            pending.push(record, &mut counts, totals).await?;
         }
-        if let Some(writes) = writes {
-            writes.finish(&mut counts, totals).await?;
+        if let Some(pending) = pending {
+            pending.finish(&mut counts, totals).await?;
         }
         if let Some(writer) = &writer {
             check_same_bucket(&writer.client, &writer.bucket).await?;

@@ -359,18 +359,23 @@ impl ImportWorker {
     /// Replaces all current versions of the key with a line.
     async fn replace(&self, line: &ImportLine) -> Result<(), Failure> {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
-        let mut seen = self.read_context(line, &mut backoff).await?;
+        let mut context = self.read_context(line, &mut backoff).await?;
         loop {
             // Each write changes the context, so no random seed is needed to renew a TTL. Without that seed,
             // two imports that replace the same versions make one write instead of two siblings.
-            let seed = if seen.is_some() {
+            let seed = if context.is_some() {
                 self.bucket.as_bytes()
             } else {
                 &self.op_id_seed
             };
-            let op = derive_op_id(seed, line, seen.as_ref());
+            let op = derive_op_id(seed, line, context.as_ref());
             let put = self.put(line);
-            match self.batchers.puts.send(put.context(&seen).op_id(op)).await {
+            match self
+                .batchers
+                .puts
+                .send(put.context(&context).op_id(op))
+                .await
+            {
                 Ok(_) => return Ok(()),
                 Err(failure) => {
                     if matches!(
@@ -379,7 +384,7 @@ impl ImportWorker {
                     ) {
                         // Another client has written the key meanwhile, so read it again before the retry.
                         backoff.pause(failure).await?;
-                        seen = self.read_context(line, &mut backoff).await?;
+                        context = self.read_context(line, &mut backoff).await?;
                     } else {
                         backoff.on_error(failure).await?;
                     }

@@ -133,17 +133,17 @@ pub(crate) struct RecordWriter {
 /// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
 /// applies the write once.
 macro_rules! send {
-    ($batcher:expr, $id:expr, $attempts:expr, $write:expr) => {
-        send!($batcher, $id, $attempts, $write, raw::first_attempt)
+    ($batcher:expr, $id:expr, $backoff:expr, $write:expr) => {
+        send!($batcher, $id, $backoff, $write, raw::with_fresh_op_id)
     };
-    ($batcher:expr, $id:expr, $attempts:expr, $write:expr, $begin:expr) => {{
+    ($batcher:expr, $id:expr, $backoff:expr, $write:expr, $begin:expr) => {{
         let id = $id;
         let mut result = $batcher.send($begin($write, id)).await;
         loop {
             match result {
                 Ok(_) => break Ok(()),
                 Err(failure) => {
-                    if let Err(failure) = $attempts.again(failure).await {
+                    if let Err(failure) = $backoff.on_error(failure).await {
                         break Err(failure);
                     }
                 }

@@ -219,7 +219,7 @@ fn read(
                 page.push(quarantine_row(name, &key, &copies, since_ms));
             }
             Destination::Skipped(name) => {
-                *report.skipped_buckets.entry(name.clone()).or_default() += 1
+                *report.skipped_buckets.entry(name.clone()).or_default() += 1;
             }
             Destination::Unselected => {}
         }

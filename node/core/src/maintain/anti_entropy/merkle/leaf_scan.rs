@@ -515,7 +515,7 @@ mod tests {
             let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
             commands += 1;
             records += page.len();
-            let more = start + page.len() < end;
+            let has_more = start + page.len() < end;
             let is_corrupt = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(corrupt));
             let items = if is_corrupt {
                 Err(Unreadable {
@@ -524,7 +524,8 @@ mod tests {
             } else {
                 Ok(page)
             };
-            next = scan.on_page_scanned(io_id, &items, more, &sections, &mut hasher, &catalogue);
+            next =
+                scan.on_page_scanned(io_id, &items, has_more, &sections, &mut hasher, &catalogue);
         }
         assert_eq!(scan.is_incomplete, leaves.contains(&corrupt));
         let keys = scan.entries.into_iter().map(|entry| entry.record_key);

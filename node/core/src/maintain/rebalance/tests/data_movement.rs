@@ -365,7 +365,7 @@ fn ring_status_shows_health_condition_of_stuck_member() {
     let mut fixture = Fixture::new(3);
     let hanging = Some(ConditionKind::DiskHanging);
     send_progress(&mut fixture, 3, |progress| {
-        progress.blocking_condition = hanging
+        progress.blocking_condition = hanging;
     });
     fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
     let condition = |fixture: &mut Fixture| {

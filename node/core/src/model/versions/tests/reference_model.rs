@@ -111,7 +111,7 @@ impl CausalModel {
     pub(super) fn step(&mut self, step: HistoryStep) {
         match step {
             HistoryStep::BlindPut { replica } => {
-                self.put(replica, Context::default(), &OpIdSet::new())
+                self.put(replica, Context::default(), &OpIdSet::new());
             }
             HistoryStep::Put { replica, client } => {
                 let (context, past) = self.last_read[client].clone();

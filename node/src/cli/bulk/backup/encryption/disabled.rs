@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use quorate_server::config::build::missing_feature;
+use quorate_server::config::build_info::missing_feature;
 
 use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
@@ -17,13 +17,13 @@ pub(crate) struct BackupKeys;
 )]
 impl BackupKeys {
     /// Fails if any key is given, so that a request for encryption never produces a plaintext backup.
-    pub(crate) fn load(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
+    pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         if to.recipient.is_empty() && to.recipients_file.is_empty() && identities.is_empty() {
             return Ok(Self);
         }
         Err(Failure::usage(format!(
             "nothing was read or written: {}",
-            reason()
+            unsupported_message()
         )))
     }
 
@@ -40,17 +40,17 @@ impl BackupKeys {
     }
 
     pub(crate) fn encrypt(&self, _: &[u8]) -> io::Result<Vec<u8>> {
-        Err(io::Error::other(reason()))
+        Err(io::Error::other(unsupported_message()))
     }
 
     pub(crate) fn decrypt(&self, at: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
         Err(Failure::usage(format!(
             "{at} is encrypted, but {}",
-            reason()
+            unsupported_message()
         )))
     }
 }
 
-fn reason() -> String {
+fn unsupported_message() -> String {
     missing_feature("backup encryption", "encryption")
 }

@@ -105,7 +105,7 @@ impl DerivedTable for MerkleForest {
         let cluster = cx.cluster;
         match loss {
             RecordLoss::Gap(gap) if self.is_restoring() => {
-                self.persisted.lost_ranges.push((gap.first, gap.last))
+                self.persisted.lost_ranges.push((gap.first, gap.last));
             }
             RecordLoss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
             RecordLoss::Quarantine => {

@@ -359,7 +359,7 @@ macro_rules! histories {
     ($($name:ident: $history:literal,)*) => {$(
         #[test]
         fn $name() {
-            World::run(&$history.replace("FOLD", "settle; age; fold"), 1);
+            CounterModel::run(&$history.replace("FOLD", "settle; age; fold"), 1);
         }
     )*};
 }
