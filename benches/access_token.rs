@@ -1,4 +1,4 @@
-//! Measures the check of a bearer token. An HTTP request needs two cached checks, a Redis command none.
+//! Measures bearer token verification. An HTTP request needs two cached checks, and a Redis command none.
 
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 
@@ -18,7 +18,7 @@ fn check(c: &mut Criterion) {
     let sign = |key: &SigningKey| key.sign(&claims).expect("there is randomness").text;
     for (name, token) in [
         ("check a cached token", sign(&own)),
-        ("refuse a forged token", sign(&foreign)),
+        ("reject a forged token", sign(&foreign)),
     ] {
         c.bench_function(name, |b| b.iter(|| verifier.user(&token)));
     }

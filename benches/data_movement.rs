@@ -79,7 +79,7 @@ fn median(all: &[u64]) -> u64 {
     all.get(all.len() / 2).copied().unwrap_or(0)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures for people")]
+#[expect(clippy::cast_precision_loss, reason = "only for display")]
 fn ratio(a: u64, b: u64) -> f64 {
     a as f64 / b.max(1) as f64
 }
@@ -124,7 +124,7 @@ fn measure_join() {
     const VALUE: u64 = 16 << 10;
     let cluster = DevCluster::with_nodes(3);
     // With three replicas on four nodes, the new node receives three quarters of the records. Write
-    // enough for it to get the wanted amount.
+    // enough for it to get the requested amount.
     let records = number_from_env("QUORATE_MOVE_MIB", 1_024) * (1 << 20) / VALUE * 4 / 3;
     let fill = format!(
         "run --workload get --bucket large --records {records} --value-bytes {VALUE} --clients 64 \
@@ -176,7 +176,7 @@ fn measure_hint_delivery() {
         cluster.ok(&words("dev node kill 5"));
         thread::sleep(Duration::from_secs(10));
         // With three replicas on five nodes, n5 owns three fifths of the keys. Write enough records
-        // to get the wanted number of hints.
+        // to get the requested number of hints.
         let records = target_hints * 5 / 3;
         let fill = format!(
             "run --workload get --bucket away{round} --records {records} --clients 128 \

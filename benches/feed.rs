@@ -1,4 +1,4 @@
-//! Measures how soon a change reaches a consumer of the feed, and what waiters cost an idle cluster.
+//! Measures the delivery latency of the change feed, and the CPU cost of idle long polls.
 //!
 //! It uses the running cluster of `QUORATE_PROFILE`, which needs the bucket `watched` with a feed. With the
 //! feature `etcd`, it also measures a watch of the member at the address in `ETCD`.
@@ -20,10 +20,10 @@ use tokio::time::sleep;
 const BUCKET: &str = "watched";
 const PUTS: usize = 300;
 const WAITERS: usize = 10_000;
-/// The waiters' cost is measured for this long. Each asks again several times in it.
+/// How long CPU usage is measured. Each long poll rechecks its key several times in this window.
 const CPU_WINDOW: Duration = Duration::from_secs(20);
 
-/// Writes one key after the other, and prints how long after its start and its answer each was `await_change`.
+/// Writes keys sequentially, and prints the delivery latency from each put's start and from its response.
 async fn measure_delivery(
     name: &str,
     mut put: impl AsyncFnMut(String),
@@ -50,7 +50,7 @@ async fn measure_delivery(
         from_start.push(delivered - began);
         from_response.push(delivered.saturating_duration_since(responded));
     }
-    for (from, mut times) in [("start", from_start), ("answer", from_response)] {
+    for (from, mut times) in [("start", from_start), ("response", from_response)] {
         times.sort_unstable();
         let [p50, p99] = [50, 99].map(|percent| times[PUTS * percent / 100]);
         eprintln!("{name}, from the put's {from}: p50 {p50:.1?}, p99 {p99:.1?}");

@@ -46,7 +46,7 @@ fn main() -> BoxResult {
             Some(bytes) => originals.push(format::decode(&key, &bytes)?),
             None => break,
         }
-        // These few records would overlap every new file.
+        // Delete the template records, whose key range would overlap every new file and force compactions.
         deletes.push(Write::Delete {
             table: Table::Objects,
             key: key.store_key(),
@@ -58,7 +58,7 @@ fn main() -> BoxResult {
         .map(|number| (token(number), number))
         .collect();
     keys.sort_unstable();
-    // Every commit also writes the lowest key of the store, so only descending files hardly overlap.
+    // Write in descending order to minimise file overlap, since every commit also writes the lowest key.
     for batch in keys.rchunks(BATCH_RECORDS) {
         let copies = batch.iter().map(|&(token, number)| {
             let key = key_of(token, number);

@@ -51,7 +51,7 @@ fn measure<T, F: FnMut() -> T>(c: &mut Criterion, name: &str, prepare: impl Fn()
     });
 }
 
-/// Returns `state` after the node `number` has overwritten it.
+/// Returns the version set that results when node `number` overwrites all values in `state`.
 fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
     let write = VersionWrite {
         op: OpId {
@@ -147,7 +147,7 @@ fn bench_codec(c: &mut Criterion) {
     }
 }
 
-/// Three nodes with in-memory stores, and one client. Messages arrive at once, and are not encoded.
+/// Three nodes with in-memory stores, and one client. Messages arrive immediately, and are not encoded.
 struct Cluster {
     nodes: Vec<(NodeId, Node, CommitWorker<MemoryEngine>)>,
     now: Moment,

@@ -1,4 +1,4 @@
-//! Measures the lookup of a key's replicas, and the placement of a cluster.
+//! Measures the lookup of a key's replicas, and the construction of a ring.
 
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 

@@ -1,9 +1,8 @@
-//! Decides whether two runs differ by more than chance.
+//! Tests whether two benchmark runs differ by a statistically significant amount.
 //!
-//! The samples are the seconds of a run, or whole runs if each side has enough of them.
-//! Bootstrapping gives a 95 % interval for the ratio of the means. Seconds are resampled in blocks
-//! of neighbours, since a slow second is often followed by another one. If the interval contains 1,
-//! no difference was found.
+//! The samples are one-second intervals, or whole runs if each side has enough of them. Bootstrap resampling
+//! gives a 95 % confidence interval for the ratio of the means. Consecutive seconds are correlated, so they
+//! are resampled in blocks. If the interval contains 1, the difference is not significant.
 //!
 //! All seconds of one run share the state of the machine at that time. So the interval understates
 //! the noise between two single runs, and the printed text warns of that.
@@ -22,7 +21,7 @@ use crate::{
 };
 
 const RESAMPLES: usize = 4_000;
-/// Fewest samples on each side for which a confidence interval is computed.
+/// The minimum number of samples on each side for which a confidence interval is computed.
 const SAMPLES_MIN: usize = 5;
 
 /// The comparison of the baseline runs (A) with other runs (B), in all metrics that both have.
@@ -64,7 +63,7 @@ impl Quantity {
         }
     }
 
-    /// Returns the name of the quantity for people. It has no unit, because each value shows its own.
+    /// Returns the quantity's display name. It has no unit, because each value is printed with its own.
     fn label(self) -> String {
         match self {
             Self::Throughput => "throughput".to_owned(),
@@ -177,7 +176,6 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
         .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))
 }
 
-/// Compares the runs of `a` with those of `b`.
 pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
     let samples_are_runs = a.len() >= SAMPLES_MIN && b.len() >= SAMPLES_MIN;
     let mut metrics = Vec::new();
@@ -229,7 +227,7 @@ fn mean(samples: &[f64]) -> f64 {
 }
 
 /// Returns the ratio of the means of B and A, and the interval that contains 95 % of the resampled
-/// ratios. Samples that are not `independent` are resampled in blocks of neighbours.
+/// ratios. Samples that are not `independent` are resampled in consecutive blocks.
 #[expect(
     clippy::cast_precision_loss,
     clippy::cast_possible_truncation,
@@ -306,7 +304,6 @@ impl RunComparison {
         }
     }
 
-    /// Returns the comparison as JSON.
     pub(crate) fn json(&self) -> Value {
         let metric = |metric: &MetricComparison| {
             json!({

@@ -2,7 +2,7 @@
 //!
 //! A driver for another store implements [`Driver`]. The driver decides how many connections it
 //! needs. It measures nothing, and retries only where the store's usual client does. To add a
-//! driver, give it a variant in [`TargetStore`] and a match arm in `load::run_against`.
+//! driver, give it a variant in [`TargetStore`] and a match arm in `runner::run_against`.
 
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
@@ -18,12 +18,11 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 /// A store under load. All clients of a run share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {
-    /// What a client keeps from the last answer about a key, and sends with its next write, such as a
-    /// causal context. `()` if the store needs nothing.
+    /// The state that a client passes from a key's last response to its next write, such as a causal context.
+    /// `()` if the store needs none.
     type Context: Clone + Debug + Send + Sync;
 
-    /// Returns all values of a key, none if it is absent. Returns an error if the store cannot
-    /// tell.
+    /// Returns all values of a key, or an empty list if the key does not exist.
     fn read(
         &self,
         key: &str,
@@ -98,7 +97,7 @@ pub(crate) enum TargetStore {
 /// The servers of a store. The clients spread evenly over their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Servers {
-    /// Addresses as `HOST:DEFAULT_PORT`.
+    /// Addresses as `HOST:PORT`.
     pub(crate) addresses: Vec<String>,
     /// The password of Redis, or a bearer token of Quorate.
     pub(crate) password: Option<String>,
@@ -182,7 +181,7 @@ fn split_url(text: &str) -> Option<(&str, Option<&str>, &str)> {
     )
 }
 
-/// Returns a word of the command line. If it names a store, the password is replaced with `PASSWORD`.
+/// Redacts the password in a command-line argument that is a store URL.
 pub(crate) fn without_password(argument: &str) -> String {
     match split_url(argument) {
         Some((scheme, Some(_), rest)) => format!("{scheme}://:PASSWORD@{rest}"),

@@ -25,7 +25,6 @@ pub(crate) struct NodeFault {
 }
 
 impl FaultSchedule {
-    /// Returns the time of the last fault.
     pub(crate) fn last_fault_at(&self) -> Option<Duration> {
         self.0.last().map(|fault| fault.at)
     }
@@ -94,7 +93,7 @@ impl NodeFault {
         let output = Command::new(&program)
             .args(["dev", "node", &self.action, &self.node.to_string(), "--dir"])
             .arg(dir)
-            // Ctrl-C must not leave the action half done.
+            // Use a separate process group, so that Ctrl-C cannot interrupt the action.
             .process_group(0)
             .output()
             .map_err(|error| format!("{} cannot be run: {error}", program.display()))?;

@@ -1,7 +1,7 @@
 //! Creates the HTML report from the JSON of a run: one self-contained file.
 //!
 //! This module writes the parts that must be readable without scripts. `report.html` draws the rest
-//! from the same figures, which the page contains.
+//! from the same results, which the page contains.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
 //! Measures what many HTTP connections cost a node: memory when idle, CPU time when waiting, and throughput.
-//! Also measures what a flood of them takes from another user.
+//! Also measures how much one user's connection flood reduces another user's throughput.
 
 use std::{
     fs,
@@ -27,12 +27,12 @@ use crate::{
 
 const BUCKET: &str = "default";
 const KEY: &str = "connections";
-/// The numbers of connections whose rates are compared.
+/// Throughput is compared between these two numbers of connections.
 const FEW_CONNECTIONS: usize = 64;
 const MANY_CONNECTIONS: usize = 4_000;
 const ROUNDS: usize = 3;
 
-/// Prints the three figures. Fails if any request fails.
+/// Prints memory per idle connection, throughput, and the CPU cost of long polls. Fails if a request fails.
 pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody> {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(internal_error)?;
     setrlimit(Resource::RLIMIT_NOFILE, files, files).map_err(internal_error)?;
@@ -133,7 +133,7 @@ enum FloodBehaviour {
     NeverReads,
 }
 
-/// Prints the rate of one user before and during each flood of another.
+/// Prints one user's throughput before and during each kind of connection flood by another user.
 async fn measure_floods(
     options: &ConnectionsOptions,
     servers: &Servers,
@@ -211,7 +211,7 @@ async fn run_flood_connection(address: String, bytes: Arc<str>, behaviour: Flood
     }
 }
 
-/// Returns the gets a second of clients that each have one in progress.
+/// Measures gets per second, with one request in flight per client.
 async fn gets_per_second(clients: &[Arc<Http>], duration: Duration) -> Result<f64, ErrorBody> {
     let began = Instant::now();
     let mut tasks = JoinSet::new();

@@ -3,7 +3,7 @@
 //! The load is either a closed loop, in which each client has one operation in progress, or an open
 //! loop with a fixed arrival rate (Schroeder et al., "Open Versus Closed", 2006). The generator records
 //! acknowledged writes, and `--verify` checks them after the run. It can also measure other stores,
-//! which `store_comparison` starts for a comparison.
+//! which `quorate-bench peers` starts for a comparison.
 
 mod compare;
 mod driver;

@@ -83,7 +83,7 @@ pub(crate) struct QuorumsOptions {
 }
 
 impl QuorumsOptions {
-    /// Fails if the options contradict each other, or if the results would have nowhere to go.
+    /// Fails if the options contradict each other, or if an output path is invalid.
     pub(crate) fn check(&self) -> Result<(), ErrorBody> {
         check_outputs(self.json.as_deref(), self.report.as_deref())?;
         check_duration(self.duration, self.fault.as_ref())
@@ -356,7 +356,7 @@ pub(crate) enum StoreProduct {
 }
 
 impl StoreProduct {
-    /// Returns the name of the store, as its makers write it.
+    /// Returns the store's display name.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Quorate => "Quorate",

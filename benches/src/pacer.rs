@@ -1,10 +1,9 @@
 //! Decides when the next operation begins.
 //!
-//! In a closed loop, it begins when the client's last one has ended. In an open loop, operation n is
-//! due n / rate after the start, whatever happened to the others. A free client takes the next one
-//! that is due. Latency counts from when an operation was due. So a stall affects all operations
-//! that it delayed, not only those in progress. Due operations that found no free client are
-//! counted too.
+//! In a closed loop, a client starts an operation when its previous one ends. In an open loop, operation n is
+//! due n / rate seconds after the start, and any idle client takes it. Latency is measured from the due time,
+//! so a stall counts against every operation that it delays (no coordinated omission). Due operations that
+//! never find an idle client are counted too.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -108,7 +107,7 @@ impl OpenLoop {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Returns the number of operations due by `elapsed`. The first one is due at once.
+    /// Returns the number of operations due by `elapsed`. The first one is due immediately.
     fn ops_due_by(&self, elapsed: Duration) -> u64 {
         let due = elapsed.as_nanos() * u128::from(self.rate) / 1_000_000_000;
         u64::try_from(due).unwrap_or(u64::MAX - 1) + 1

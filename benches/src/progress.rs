@@ -36,7 +36,7 @@ impl ProgressDisplay {
         }
     }
 
-    /// Shows the figures of one more second.
+    /// Shows the results of one more second.
     pub(crate) fn show(&mut self, second: &IntervalSample) {
         if self.bar.is_hidden() {
             return print_note(&format!(

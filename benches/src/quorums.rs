@@ -52,12 +52,13 @@ const IMMEDIATE_READ_SHARE: f64 = 0.25;
 const WAIT_MS_MAX: f64 = 1000.0;
 /// A read that starts later than planned by more than this indicates that this process lacks CPU time.
 const LATENESS_MAX: Duration = Duration::from_millis(5);
-/// Most probes in progress. At the default rate, this suffices even if every request times out.
+/// The maximum number of probes in progress. At the default rate, this suffices even if every request times
+/// out.
 const PROBES_MAX: usize = 10_000;
 /// How long to retry dropping the scratch bucket.
 const DROP_BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to distrust the response that the scratch bucket does not exist. A node that was cut off during
-/// the creation says so until it notices the partition, or catches up.
+/// How long to retry the drop after `unknown_bucket`. A node that was partitioned while the scratch bucket
+/// was created returns that error until it detects the partition or catches up.
 const UNKNOWN_BUCKET_RETRY_FOR: Duration = Duration::from_secs(15);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -141,7 +142,7 @@ async fn measure<'a>(
 ) -> Result<QuorumResults<'a>, ErrorBody> {
     let mut results = QuorumResults::new(options, clients.n, clients.readers[0].site());
     let pace = Arc::new(Pacer::new(Some(options.rate)));
-    // The thread ends with `stop`.
+    // The thread exits when `pace.stop()` is called.
     thread::spawn({
         let pace = pace.clone();
         move || pace.release_due_ops()
@@ -185,7 +186,7 @@ async fn run_probes(
     let began = Instant::now();
     let mut end = pin!(sleep(duration));
     let mut seconds = interval(SECOND);
-    // A repeated run should sample other ages.
+    // Seed with the process id, so that repeated runs sample different read delays.
     let mut rng = Pcg64Mcg::seed_from_u64(std::process::id().into());
     let mut turns: Vec<_> = results.combinations.keys().copied().collect();
     let mut probes = JoinSet::new();
@@ -205,7 +206,7 @@ async fn run_probes(
             Some(_) = pace.next(), if probes.len() < PROBES_MAX => {
                 let turn = started % turns.len();
                 if turn == 0 {
-                    // In a fixed order, a combination would always queue behind the same other one.
+                    // Shuffle, or each (R, W) combination would always queue behind the same predecessor.
                     turns.shuffle(&mut rng);
                 }
                 probes.spawn(clients.probe(started.to_string(), turns[turn], random_read_delay(&mut rng)));

@@ -1,5 +1,4 @@
-//! The report of a run: text for people, and JSON for programs. The HTML page is made from the
-//! JSON.
+//! Reports a benchmark run as text and as JSON. The HTML page is generated from the JSON.
 
 use std::{
     fmt::Write as _,
@@ -52,7 +51,7 @@ impl FaultEvent {
     }
 }
 
-/// The figures of one second of a run. The last interval of a phase may be shorter.
+/// The results of one second of a run. The last interval of a phase may be shorter.
 #[derive(Debug)]
 pub(crate) struct IntervalSample {
     /// The end of the interval, in seconds after the start of the measurement; zero or less in the warm-up.
@@ -69,7 +68,7 @@ pub(crate) struct IntervalSample {
 }
 
 impl IntervalSample {
-    #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn rate(&self) -> f64 {
         self.stats.ops() as f64 / self.seconds.max(0.001)
     }
@@ -90,7 +89,7 @@ impl IntervalSample {
     }
 }
 
-/// All figures of a run.
+/// All results of a run.
 #[derive(Debug)]
 pub(crate) struct RunReport {
     run: RunOptions,
@@ -139,7 +138,7 @@ impl RunReport {
         }
     }
 
-    /// Adds the figures of one second. Seconds of the warm-up appear in the chart, but not in the totals.
+    /// Adds the results of one second. Seconds of the warm-up appear in the chart, but not in the totals.
     pub(crate) fn push(&mut self, second: IntervalSample) {
         if second.at > 0.0 {
             self.total.add(&second.stats);
@@ -164,20 +163,20 @@ impl RunReport {
             && self.total.resurrected == 0
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn micros_per_op(&self, time: Duration) -> f64 {
         time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
     }
 
     /// Returns the messages between nodes and the disk syncs, each per operation.
-    #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
     fn traffic_per_op(&self) -> Option<[f64; 2]> {
         let ops = self.total.ops().max(1) as f64;
         let traffic = self.traffic?;
         Some([traffic.messages, traffic.syncs].map(|total| total as f64 / ops))
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn rate(&self) -> f64 {
         self.total.ops() as f64 / self.seconds
     }
@@ -216,7 +215,7 @@ impl RunReport {
         publish(text, &results, self.run.json.as_deref(), page)
     }
 
-    /// Returns all figures as JSON, with those of the other stores and the ratios to them.
+    /// Returns all results as JSON, with those of the other stores and the ratios to them.
     pub(crate) fn json(&self) -> Value {
         let mut results = self.summary_json();
         let details = json!({
@@ -349,7 +348,7 @@ impl RunReport {
 }
 
 /// Prints `text`, writes `results` to `json`, and writes an HTML `page` to its path. If `json` is `-`, the
-/// figures go to stdout and the text to stderr. Attempts every output; the error names those that failed.
+/// results go to stdout and the text to stderr. Attempts every output; the error names those that failed.
 pub(crate) fn publish(
     mut text: String,
     results: &Value,

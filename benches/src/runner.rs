@@ -37,7 +37,7 @@ use crate::{
     write_ledger::{ReadCheck, WriteLedger},
 };
 
-/// Most attempts to read or write a record before or after the measurement.
+/// The maximum number of attempts to read or write a record before or after the measurement.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const SECOND: Duration = Duration::from_secs(1);
@@ -177,7 +177,7 @@ async fn run_with_driver<D: Driver>(
     } else {
         0
     };
-    // Reset the usage counters, so that the CPU time and disk writes of loading the records are not reported.
+    // Reset the usage counters, to exclude the CPU time and disk writes of creating the records.
     processes.usage();
     measure(&shared, workers, &mut processes, dir, &mut report).await?;
     if run.verify {
@@ -264,7 +264,7 @@ async fn measure<D: Driver>(
     report: &mut RunReport,
 ) -> Result<(), ErrorBody> {
     let run = &shared.options;
-    // Fetching the nodes' metrics blocks all load clients if a node does not answer. So fetch them
+    // Fetching the nodes' metrics blocks all load clients if a node does not respond. So fetch them
     // once before the load starts, and again during the warm-up only if that succeeded.
     let mut traffic = processes.traffic();
     let pace = Arc::new(Pacer::new(run.rate));
@@ -300,8 +300,8 @@ async fn measure<D: Driver>(
         report.push(second);
     }
     pace.stop();
-    // The clock stops before the last operations end. Fewer and fewer clients work meanwhile, and a
-    // store that batches its work may be slow to answer those.
+    // Stop the clock before the last operations finish. Concurrency falls while they drain, and a store that
+    // batches its work may be slow to complete them.
     report.seconds = begin.elapsed().as_secs_f64();
     report.not_started = pace.backlog();
     while let Some(ended) = working.join_next().await {
@@ -378,7 +378,7 @@ pub(crate) fn spawn_faults(
     })
 }
 
-/// Collects the figures of each second of a run, and shows them.
+/// Collects the results of each second of a run, and shows them.
 #[derive(Debug)]
 struct Sampler {
     display: ProgressDisplay,
@@ -391,7 +391,7 @@ struct Sampler {
 }
 
 impl Sampler {
-    /// Returns the figures since the last call, and resets them.
+    /// Returns the results since the last call, and resets them.
     fn take_sample<D: Driver>(
         &mut self,
         shared: &RunState<D>,
@@ -430,8 +430,8 @@ impl Sampler {
     }
 }
 
-/// Counts the records that have lost an acknowledged write. A sloppy quorum may have left it in a hint,
-/// so one that appears within half a minute counts as a stale read.
+/// Counts the records that have lost an acknowledged write. The write may still be in an undelivered hint, so
+/// if it appears within 30 seconds, it counts as a stale read instead.
 async fn count_lost_writes<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
     let clients = shared.options.clients;
     let count = shared.record_count();
@@ -465,7 +465,7 @@ async fn count_lost_writes<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, 
     Ok(lost)
 }
 
-/// Counts the acknowledged increments that the counters lack. A sum that is too high counts as a duplicate.
+/// Returns the number of lost increments. A total that is too high is recorded as a duplicate.
 async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result<u64, ErrorBody> {
     let added = sum_of_counters(shared).await?.saturating_sub(before);
     let [least, most] = shared.ledger.increment_bounds();
@@ -508,7 +508,6 @@ async fn read_newest<D: Driver>(
     Ok((check.newest, read.context))
 }
 
-/// Reads a record, with retries.
 async fn read_with_retries<D: Driver>(
     shared: &RunState<D>,
     record: usize,

@@ -1,4 +1,4 @@
-//! `quorate-bench peers`: measures each interface of Quorate beside the store that a user would pick instead.
+//! `quorate-bench peers`: compares each Quorate interface with its closest alternative, etcd or Valkey.
 //!
 //! The speed of a machine drifts, so the comparison has several short rounds. A round starts each
 //! contender on empty directories, measures puts and then gets, and stops it. Only one contender runs
@@ -32,8 +32,8 @@ use crate::{
 /// Runs the comparison, and prints its table. Returns false if a value was duplicated or resurrected.
 pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
     let interrupted = shutdown_signal().map_err(internal_error)?;
-    // Biased: Ctrl-C also ends the servers of the peers, and that is no failure to report. A signal drops
-    // the comparison, and with it the running cluster.
+    // Check the signal first: Ctrl-C also kills etcd and Valkey, which must not be reported as a failure.
+    // Dropping the comparison's future stops the running cluster.
     tokio::select! {
         biased;
         () = interrupted => {}
@@ -72,7 +72,7 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
                     ..run.clone()
                 };
                 let report = runner::run(&run).await;
-                // A dead server explains an error, and makes the figures worthless.
+                // Check for a dead server first: it would explain any error, and invalidates the results.
                 cluster.check_alive()?;
                 results.add(run.workload, contender, RoundResult::of(&report?));
             }
@@ -84,8 +84,8 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     Ok(results.has_no_anomalies())
 }
 
-/// Estimates the time for the remaining turns from those that are done.
-#[expect(clippy::cast_precision_loss, reason = "a figure for people")]
+/// Estimates the remaining time from the `done` of `turns` measurements that have finished.
+#[expect(clippy::cast_precision_loss, reason = "only for display")]
 fn time_left(began: Instant, done: usize, turns: usize) -> String {
     if done == 0 {
         return String::new();

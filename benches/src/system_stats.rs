@@ -114,7 +114,7 @@ impl Processes {
     }
 
     /// Returns how many messages and disk syncs all nodes have made since their start. Returns `None`
-    /// if this is not a `quorate dev` cluster, or if a node does not answer.
+    /// if this is not a `quorate dev` cluster, or if a node does not respond.
     pub(crate) fn traffic(&self) -> Option<TrafficCounters> {
         let nodes = self.0.iter().map(|watched| match &watched.source {
             PidSource::Fixed(_) => None,
@@ -214,12 +214,12 @@ fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     found.map(str::trim)
 }
 
-/// Returns true if the process runs. A zombie does not.
+/// Returns true if the process exists and is not a zombie.
 pub(crate) fn is_running(pid: u32) -> bool {
     resident_bytes(Path::new(&format!("/proc/{pid}"))).is_some()
 }
 
-/// Returns the path of the `quorate_binary` binary beside this one, or else the one in `PATH`.
+/// Returns the path of the `quorate` binary in this program's directory, or else the one in `PATH`.
 pub(crate) fn quorate_binary() -> PathBuf {
     let sibling_binary = env::current_exe().map(|own| own.with_file_name("quorate"));
     match sibling_binary {
@@ -248,7 +248,7 @@ mod tests {
         assert!(usage.resident_bytes > Some(1 << 20));
         assert!(
             usage.cpu < Duration::from_secs(10),
-            "only since it was made"
+            "usage counts from the first reading"
         );
         assert_eq!(own.names().len(), 1);
     }

@@ -22,7 +22,7 @@ pub(crate) struct TrafficCounters {
 }
 
 impl TrafficCounters {
-    /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not answer.
+    /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not respond.
     pub(crate) fn scrape_node(config: &Path) -> Option<Self> {
         let config = fs::read_to_string(config).ok()?;
         let address = config

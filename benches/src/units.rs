@@ -1,4 +1,4 @@
-//! Formats times, sizes and counts for people. The JSON of a run holds plain numbers instead.
+//! Formats times, sizes and counts for display. The JSON report uses plain numbers instead.
 
 use std::time::Duration;
 

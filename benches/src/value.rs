@@ -51,7 +51,7 @@ pub(crate) fn from_document(document: &[u8]) -> Option<Bytes> {
         .map(Bytes::from)
 }
 
-/// Maps record indexes to keys. All runs share the keys of loaded records, but not of inserted ones.
+/// Maps record indexes to keys. Initial records have the same keys in every run; inserted ones do not.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyNames {
     records: usize,

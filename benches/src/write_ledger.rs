@@ -1,7 +1,7 @@
 //! Records which writes were acknowledged, and checks reads against that.
 //!
 //! Each record belongs to one client. The client gives its values rising sequence numbers, and
-//! writes each with the context of the last answer. So a value replaces all acknowledged values
+//! writes each with the context of the last response. So a value replaces all acknowledged values
 //! with lower numbers. This defines four anomalies:
 //! - *stale*: a read returns only lower numbers than one that was acknowledged before it began;
 //! - *lost*: the same, still half a minute after the run;
@@ -97,7 +97,7 @@ impl WriteLedger {
         }
     }
 
-    /// Returns the lowest and the highest right sum of all increments.
+    /// Returns the lower and upper bound on the number of applied increments.
     pub(crate) fn increment_bounds(&self) -> [u64; 2] {
         let [acked, unknown] = self
             .increments

@@ -1,4 +1,4 @@
-//! A shopping cart that takes items on both sides of a partitioned network, and loses none.
+//! A shopping cart that accepts items on both sides of a network partition, and loses none.
 //!
 //! Start a cluster with `quorate dev`, and run `quorate bucket create carts --mode document`. Then:
 //! `cargo run --example cart -- anna milk eggs`
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::{Bucket, Client, Profile, Result};
 
-/// A cart is a document with a field for each item, so concurrent changes merge by themselves.
+/// A cart is a document with a field for each item, so concurrent changes merge automatically.
 type Cart = BTreeMap<String, bool>;
 
 async fn add(carts: Bucket, user: String, item: String) -> Result<()> {

@@ -18,7 +18,7 @@ async fn work(locks: Bucket, worker: u32) -> Result<()> {
         .acquire()
         .await?;
     // A paused holder may still act after its lease has expired. So the protected resource must
-    // refuse any fencing token that is lower than the highest it has seen.
+    // reject any fencing token that is lower than the highest it has seen.
     println!("{} begins", lock.token());
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(20)) => println!("{} ends", lock.token()),

@@ -43,7 +43,7 @@ use crate::{
     ops::millis_ceil,
 };
 
-/// The pause between two questions whether an index is built.
+/// How often `wait_for_index` checks whether the index is built.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The handle for administrative operations, returned by [`Client::admin`].
@@ -53,8 +53,8 @@ const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors of every operation
 ///
-/// Those of [all operations](Error#errors-of-every-operation), and
-/// [`Unavailable`](crate::ErrorCode::Unavailable) if no node answers. A change of buckets or of the ring
+/// The errors of [all operations](Error#errors-of-every-operation), and
+/// [`Unavailable`](crate::ErrorCode::Unavailable) if no node responds. A change of buckets or of the ring
 /// also needs a majority of the members. After [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome),
 /// query the state before you repeat the change.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl Client {
     }
 }
 
-/// Sends a request, and extracts the result from the answer by matching it against the given pattern.
+/// Sends a request, and extracts the result from the response by matching it against the given pattern.
 macro_rules! send_request {
     ($admin:expr, $request:expr, $idempotency:expr, $pattern:pat => $result:expr) => {{
         let to_error = if $idempotency == Idempotency::Read {
@@ -128,7 +128,7 @@ impl Admin {
         send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Bucket(bucket) => bucket)
     }
 
-    /// Drops a bucket and all its keys, for good. The bucket `default` cannot be dropped.
+    /// Permanently drops a bucket and all its keys. The bucket `default` cannot be dropped.
     pub async fn drop_bucket(&self, name: &str) -> Result<()> {
         let request = BucketChange::Drop.for_bucket(name);
         send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(_) => ())
@@ -150,7 +150,7 @@ impl Admin {
     /// # Errors
     ///
     /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket has an index of this name, and
-    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if it has eight, or counters.
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if it has eight indexes or is a counter bucket.
     pub async fn create_index(
         &self,
         bucket: &str,
@@ -168,7 +168,7 @@ impl Admin {
         send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(bucket) => bucket)
     }
 
-    /// Waits, without a limit, until enough nodes have built an index for it to answer queries.
+    /// Waits, without a timeout, until enough nodes have built the index to serve queries.
     pub async fn wait_for_index(&self, bucket: &str, name: &str) -> Result<()> {
         loop {
             match self.0.find(bucket, name).limit(1).page().await {
@@ -303,7 +303,7 @@ impl Admin {
         self.change_ring(RingRequest::Abort).await
     }
 
-    /// Returns the step of the current ring change, and the progress of each member.
+    /// Returns the phase of the current ring change, and the progress of each member.
     pub async fn transfers(&self) -> Result<RingStatus> {
         self.change_ring(RingRequest::Transfers).await
     }
@@ -317,7 +317,7 @@ impl Admin {
         send_request!(self, request.with_timeout(0), effect, Response::RingChange(ring) => *ring)
     }
 
-    /// Makes a node refuse clients, so that it can be stopped without failing a request.
+    /// Makes a node reject clients, so that it can be stopped without failing a request.
     pub async fn drain(&self, node: &str) -> Result<()> {
         self.set_draining(node, true).await
     }
@@ -370,7 +370,7 @@ impl Admin {
         )
     }
 
-    /// Starts a scrub: every node checks all its stored records for damage. Does not wait for the end.
+    /// Starts a scrub: every node checks all its stored records for corruption. Does not wait for the end.
     pub async fn start_scrub(&self) -> Result<Vec<ScrubStatus>> {
         send_maintenance!(self, Scrub { start: true })
     }
@@ -390,13 +390,13 @@ impl Admin {
         send_maintenance!(self, Compact { start: false })
     }
 
-    /// Returns the least percentage of a busy node's time that rebuilds, ring changes and hints get.
+    /// Returns the minimum percentage of a busy node's time for rebuilds, ring changes and hint delivery.
     pub async fn transfer_share(&self) -> Result<u8> {
         send_maintenance!(self, TransferShare { percent: None })
     }
 
     /// Sets the [transfer share](Self::transfer_share) of all nodes, 1 to 100, and returns it. Running
-    /// transfers go on at the new pace.
+    /// transfers adopt the new share.
     pub async fn set_transfer_share(&self, percent: u8) -> Result<u8> {
         let request = MaintenanceRequest::TransferShare {
             percent: Some(percent),
@@ -420,7 +420,7 @@ impl Admin {
         )
     }
 
-    /// Returns which nodes keep hints, and for whom.
+    /// Returns which nodes store hints, and for which replicas.
     pub async fn hints(&self) -> Result<HintsReport> {
         send_maintenance!(self, Hints)
     }
@@ -455,8 +455,8 @@ impl BucketSettings {
         self
     }
 
-    /// Turns the bucket's [feed](crate::Feed) on. A consumer may then be away for as long as `retention`. Zero
-    /// turns it off.
+    /// Enables the bucket's [feed](crate::Feed), and keeps changes for `retention`, which limits how long a
+    /// consumer may be disconnected. Zero disables the feed.
     pub fn feed(mut self, retention: Duration) -> Self {
         self.0.feed_ms = Some(if retention.is_zero() {
             0
@@ -498,7 +498,7 @@ impl BucketSettings {
         self
     }
 
-    /// Sets how many answers to a read must come from replicas instead of fallbacks; the default is 0.
+    /// Sets how many responses to a read must come from replicas instead of fallbacks; the default is 0.
     pub const fn pr(mut self, pr: u8) -> Self {
         self.0.pr = Some(pr);
         self
@@ -517,14 +517,14 @@ impl BucketSettings {
         self
     }
 
-    /// Lets values expire after this time, unless their write has its own ttl. The time is rounded up to
-    /// whole milliseconds, and zero counts as one millisecond.
+    /// Sets the default TTL for writes that have none, rounded up to whole milliseconds. Zero means no
+    /// expiry.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl_ms = Some(millis_ceil(ttl));
         self
     }
 
-    /// Keeps values for ever, unless their write has a ttl. This is the default.
+    /// Keeps values forever, unless their write has a ttl. This is the default.
     pub const fn never_expires(mut self) -> Self {
         self.0.ttl_ms = Some(0);
         self
@@ -542,7 +542,7 @@ impl BucketSettings {
         self
     }
 
-    /// Sets the number of siblings at which a key refuses writes without a causal context. The
+    /// Sets the number of siblings at which a key rejects writes without a causal context. The
     /// default is 100.
     pub const fn siblings_max(mut self, siblings: u32) -> Self {
         self.0.siblings_max = Some(siblings);

@@ -1,12 +1,11 @@
-//! Runs one operation: which node to ask next, how long to wait, and what the attempts mean
-//! together.
+//! The retry loop of one operation: chooses nodes, backs off, and combines the attempts into one outcome.
 //!
-//! For writes: once an attempt may have reached a node and its outcome is unknown, no later refusal
-//! can turn the result into *not applied*, unless the node calls it definite.
+//! Once an attempt of a write has an unknown outcome, a later rejection cannot turn the result into *not
+//! applied*, unless the node marks that rejection as `definite`.
 //!
-//! A slow replica is the coordinator's problem, which hedges. The client only leaves a coordinator that
-//! has stalled: a read that takes much longer than usual for its node is retried on another one. The
-//! first answer wins, and the other request is cancelled. Dropping an operation cancels its requests.
+//! The coordinator hedges against slow replicas, so the client hedges only against a stalled coordinator: an
+//! unusually slow read is also sent to a second node. The first response wins, and the other request is
+//! cancelled. Dropping an operation cancels its requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,15 +27,15 @@ use quorate_wire::{
     WatchedRead, WriteReply, compat,
 };
 
-/// An operation gives up after this many errors that may be specific to the node that was asked.
+/// An operation fails after this many errors that may be specific to the node that returned them.
 const NODE_ERRORS_MAX: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
-/// answer arrives before the client gives up.
+/// response arrives before the client times out.
 const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
-/// A query is sent to a second node this much later than a get.
+/// How much longer than a get a query waits before it is hedged to a second node.
 const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
-/// Without retry budget, a request that was refused for overload waits this much longer. To fail it would
-/// not lower the load: the next one in the queue would follow at once.
+/// The extra delay before retrying an `overloaded` error when the retry budget is empty. Failing the request
+/// would not reduce the load, because the next queued request would be sent immediately.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens if an operation is sent twice.
@@ -63,7 +62,7 @@ pub(crate) fn unexpected_response(response: &Response) -> ErrorBody {
 
 /// The result of one attempt.
 enum AttemptResult {
-    /// A node answered.
+    /// A node responded.
     Response(Response),
     /// Nothing was sent.
     NotSent(String),
@@ -71,7 +70,7 @@ enum AttemptResult {
     Denied(String),
     /// Nothing was sent, because too many requests to this node are unfinished.
     QueueFull(Limit, String),
-    /// There is no answer yet. The request stays open while another node is asked too.
+    /// There is no response yet. The request stays open while another node is asked too.
     Slow,
     /// The request was sent, and its outcome is unknown.
     NoResponse(String),
@@ -80,7 +79,7 @@ enum AttemptResult {
 }
 
 impl AttemptResult {
-    /// True if a feed or a waiter should go on with another node.
+    /// True if a feed or long poll should switch to another node.
     fn needs_failover(&self) -> bool {
         match self {
             Self::Response(Response::Feed(page)) => page.stalled,
@@ -114,7 +113,7 @@ struct RetryState<'a> {
     request: &'a mut Request,
     idempotency: Idempotency,
     deadline: Instant,
-    /// The last tenth of the timeout, in which a refused write is not retried. If the deadline
+    /// The last tenth of the timeout, in which a rejected write is not retried. If the deadline
     /// interrupted such a retry, the caller would get "outcome unknown" instead of "not applied".
     no_retry_window: Duration,
     /// The nodes that this operation has tried since its last backoff pause.
@@ -129,11 +128,11 @@ struct RetryState<'a> {
     node_errors: u32,
     /// The last error that a node returned.
     last_node_error: Option<ErrorBody>,
-    /// The last failure in which no node answered, such as a lost connection.
+    /// The last failure in which no node responded, such as a lost connection.
     last_transport_error: Option<ErrorBody>,
 }
 
-/// Runs an operation until it succeeds, fails for good, or runs out of time.
+/// Runs an operation until it succeeds, fails permanently or times out.
 pub(crate) async fn run(
     pool: &Arc<Pool>,
     request: &mut Request,
@@ -187,8 +186,8 @@ impl RetryState<'_> {
                 }
                 (None, Some(slow)) => self.wait_until(slow, self.deadline).await,
                 (None, None) => {
-                    // One node may have a wrong clock or old files. So a refusal of the certificate is
-                    // final only if no other node has accepted it.
+                    // A single node may have a wrong clock or outdated certificates, so a rejection of the
+                    // client's certificate is final only if no other node has accepted it.
                     let is_accepted = self.tried.iter().any(|link| link.connection().is_some());
                     if let Some(reason) = denial.take().filter(|_| !is_accepted) {
                         self.last_node_error = Some(ErrorBody::new(ErrorCode::Denied, reason));
@@ -237,7 +236,7 @@ impl RetryState<'_> {
                     self.maybe_applied |= self.idempotency != Idempotency::Read;
                     self.last_transport_error =
                         Some(ErrorBody::new(ErrorCode::Unavailable, reason));
-                    // The first failover needs no budget, so that the loss of one node fails nothing.
+                    // The first failover uses no retry budget, so that losing one node fails no request.
                     let is_free = self.attempts == 1 && Instant::now() < self.deadline;
                     // A second attempt of an operation with `Idempotency::AtMostOnce` could apply it twice.
                     if self.idempotency == Idempotency::AtMostOnce
@@ -270,7 +269,7 @@ impl RetryState<'_> {
         }
     }
 
-    /// True if the node refused the request because it is draining; the client then avoids that node.
+    /// True if the node rejected the request because it is draining; the client then avoids that node.
     /// The retry on another node is immediate, and does not use the retry budget.
     fn avoid_if_draining(&self, body: &ErrorBody) -> bool {
         let drains = body.limit == Some(Limit::Draining) && !self.pool.is_pinned();
@@ -280,7 +279,7 @@ impl RetryState<'_> {
         drains
     }
 
-    /// Handles an error that a node returned. Returns the least pause before a retry, or `None` for no retry.
+    /// Handles an error response. Returns the minimum delay before a retry, or `None` if the error is final.
     fn on_rejection(&mut self, body: ErrorBody) -> Option<Duration> {
         let policy = RetryPolicy::of(body.code);
         if policy == RetryPolicy::Never {
@@ -351,7 +350,7 @@ impl RetryState<'_> {
         if !self.maybe_applied || last.code == ErrorCode::UnknownOutcome {
             return last;
         }
-        // The outcome in the last message does not hold for the earlier attempts.
+        // Replace the last error's "nothing was applied", which may be false for earlier attempts.
         let message = format!(
             "the write may or may not have been applied: the request failed after it was sent: {}",
             last.problem()
@@ -369,7 +368,7 @@ impl RetryState<'_> {
         }
     }
 
-    /// Sends the request to one node, and waits until there is an answer or another node should be
+    /// Sends the request to one node, and waits until there is a response or another node should be
     /// asked.
     async fn attempt(&mut self, link: &Arc<NodeLink>) -> AttemptResult {
         let connection = match link.connection() {
@@ -388,13 +387,13 @@ impl RetryState<'_> {
             return AttemptResult::NotSent(format!("{} is not reading requests", link.label()));
         }
         self.attempts += 1;
-        tracing::trace!(node = link.label(), "asked");
+        tracing::trace!(node = link.label(), "sending the request");
         let started = Instant::now();
         let left = self.deadline.saturating_duration_since(started);
         if left.is_zero() {
             return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
-        // The node should give up and answer before the client's own timeout.
+        // Give the node a shorter timeout, so that its error arrives before the client times out.
         let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry(self.request, budget, self.maybe_applied);
         let pending = match connection.send(self.request) {
@@ -424,15 +423,15 @@ impl RetryState<'_> {
         self.wait(attempt).await
     }
 
-    /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
-    /// connecting and returns that answer as `Err`.
+    /// Connects to a node. If an earlier, slow attempt of this read completes meanwhile, stops connecting and
+    /// returns that attempt's response as `Err`.
     async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<NodeConnection>, AttemptResult> {
         let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
         tokio::pin!(dialling);
         let mut slow = self.slow_attempt.take();
         let dialled = match &mut slow {
             None => dialling.await,
-            // Poll the earlier attempt first: its answer makes the new connection unnecessary.
+            // Poll the earlier attempt first: its response makes the new connection unnecessary.
             Some(attempt) => tokio::select! {
                 biased;
                 frame = attempt.pending.response() => match (frame, slow.take()) {
@@ -460,8 +459,8 @@ impl RetryState<'_> {
         }
     }
 
-    /// Waits for the answer to an attempt. A read may return `AttemptResult::Slow` early, so that the caller
-    /// can ask a second node.
+    /// Waits for the response to an attempt. A read may return `AttemptResult::Slow` early, so that the
+    /// caller can ask a second node.
     async fn wait(&mut self, attempt: PendingAttempt) -> AttemptResult {
         // Hedge only reads, but not key listings: they are always slow, and a second listing would
         // read the same disks.
@@ -486,7 +485,7 @@ impl RetryState<'_> {
         outcome
     }
 
-    /// Waits until `until` for the answer to this attempt, or to an earlier, slow attempt of the same read.
+    /// Waits until `until` for the response to this attempt, or to an earlier, slow attempt of the same read.
     async fn wait_until(&mut self, mut attempt: PendingAttempt, until: Instant) -> AttemptResult {
         let slow = self.slow_attempt.take();
         let (frame, attempt) = match first_response(&mut attempt, slow, until).await {
@@ -510,7 +509,7 @@ impl RetryState<'_> {
         self.decode_response(frame, &attempt)
     }
 
-    /// Decodes an answer, and records its latency, its time and the bucket's replica count.
+    /// Decodes a response, and records the node's latency, the cluster's time and the bucket's replica count.
     fn decode_response(&self, frame: Frame, attempt: &PendingAttempt) -> AttemptResult {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
@@ -544,7 +543,7 @@ enum HedgeOutcome {
     TimedOut,
 }
 
-/// Waits for the first answer to attempt `this` or to the earlier attempt `slow`, at most until `until`.
+/// Waits for the first response to attempt `this` or to the earlier attempt `slow`, at most until `until`.
 async fn first_response(
     this: &mut PendingAttempt,
     slow: Option<PendingAttempt>,
@@ -581,7 +580,7 @@ const fn is_long_poll(request: &Request) -> bool {
     matches!(request, Request::Feed(_) | Request::Wait(_))
 }
 
-/// Returns how much longer a read may take than the gets by which a node's usual time is known.
+/// Returns the extra delay before hedging a read that is expected to take longer than a get.
 fn extra_hedge_delay(request: &Request) -> Duration {
     if let Request::Wait(wait) = request {
         QUERY_HEDGE_DELAY + Duration::from_millis(wait.wait_ms.into())

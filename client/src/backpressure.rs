@@ -19,22 +19,22 @@ use tokio::{
 
 use crate::retry::RetryBudget;
 
-/// A value takes one more permit for each of these bytes. With the default number of permits, a burst then
-/// cannot fill a connection's buffer, through which the renewal of a lock must pass.
+/// A write takes one extra permit per this many bytes of its value. With the default number of permits, a
+/// burst then cannot fill a connection's send buffer and block lock renewals.
 const BYTES_PER_PERMIT: usize = 32 << 10;
-/// An operation leaves the queue only with half of its timeout left, or with this much. A write that is
-/// sent at the last moment would end as unknown.
+/// An operation is admitted only if half its timeout, or at least this much, remains. A write that is sent
+/// just before its deadline would have an unknown outcome.
 const TIME_RESERVE_MAX: Duration = Duration::from_secs(2);
-/// A queue has stalled if this many checks in a row find no progress. Checks are counted instead of time,
-/// because a caller that has blocked its runtime must first collect the answers that came meanwhile.
+/// The queue counts as stalled after this many consecutive checks without progress. Elapsed time would be
+/// misleading if the caller blocked its runtime, and has yet to process the responses that arrived.
 const STALL_CHECKS: u32 = 4;
 
 /// How long an operation may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Timeout {
-    /// The caller has set it. It includes the time in the queue.
+    /// A timeout that the caller has set. It includes the time in the queue.
     Explicit(Duration),
-    /// It begins after the queue. The operation leaves a queue that stalls for as long.
+    /// The default timeout, which excludes queueing. A queued operation fails if the queue stalls this long.
     Default(Duration),
 }
 
@@ -45,15 +45,15 @@ impl Timeout {
     }
 }
 
-/// The right to be in flight, until it is dropped.
+/// An operation's slot among those in flight. Dropping it admits the next queued operation.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    /// What the queue has left of the timeout.
+    /// The part of the timeout that remains after queueing.
     pub(crate) time_left: Duration,
     _permits: OwnedSemaphorePermit,
 }
 
-/// The limits that one class of operations shares.
+/// The concurrency limit and retry budget of one class of operations: long polls, or all others.
 #[derive(Debug)]
 pub(crate) struct AdmissionQueue {
     permits: Arc<Semaphore>,
@@ -73,14 +73,14 @@ impl AdmissionQueue {
         }
     }
 
-    /// Records that the cluster has served an operation. Timeouts are no progress: a long queue would
-    /// otherwise wait for a dead cluster many times over.
+    /// Records that the cluster has served an operation. Timeouts do not count as progress, or a long queue
+    /// would take many timeout periods to fail when the cluster is down.
     pub(crate) fn record_progress(&self) {
         self.completed.fetch_add(1, Ordering::Relaxed);
         self.retry_budget.deposit();
     }
 
-    /// Waits for the turn of an operation that sends a value of `bytes`.
+    /// Waits until an operation may start. `bytes` is the size of its value.
     pub(crate) async fn admit(&self, bytes: usize, limit: Timeout) -> Result<Permit, ErrorBody> {
         let count = (1 + bytes / BYTES_PER_PERMIT).min(self.capacity);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
@@ -100,8 +100,7 @@ impl AdmissionQueue {
             ErrorBody::overloaded(Limit::ClientOperations, message)
                 .not_applied()
                 .with_advice(
-                    "Send \
-                           fewer at once, or allow more time",
+                    "Send fewer at once, or allow more time",
                 )
         })
     }

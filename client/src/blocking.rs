@@ -22,7 +22,7 @@ use futures_util::{Stream, StreamExt as _};
 
 use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 
-/// An [async client](crate::Client) that any number of threads can wait for. Clones are cheap.
+/// A blocking wrapper around the [async client](crate::Client). It is thread-safe, and cheap to clone.
 ///
 /// # Panics
 ///
@@ -63,7 +63,7 @@ impl Client {
         std::iter::from_fn(move || self.wait(stream.next()))
     }
 
-    /// Closes all connections, also those of clones. Returns once the nodes have been told.
+    /// Closes all connections, including those of clones, and notifies the nodes.
     pub fn close(self) {
         self.wait(self.inner.clone().close());
     }

@@ -128,7 +128,7 @@ impl Bucket {
         &self.0.bucket
     }
 
-    /// Reads a key: all its siblings, and a context for the next write. A missing key is no error.
+    /// Reads a key: all its siblings, and a context for the next write. A missing key is not an error.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -185,9 +185,9 @@ impl Bucket {
     /// merge patch (RFC 7396): `null` removes a field, an object patches the nested object, and anything else
     /// replaces the field. A missing key counts as `{}`. All fields of a patch become visible together.
     ///
-    /// Nodes refuse a patch with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if it is no object,
-    /// repeats a name, or has more than 1,024 fields or 32 levels. If the value of a strong key is not such
-    /// an object, the error is [`Conflict`](crate::ErrorCode::Conflict).
+    /// Nodes reject a patch with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if it is not an
+    /// object, repeats a name, or has more than 1,024 fields or 32 levels. If the value of a strong key is
+    /// not such an object, the error is [`Conflict`](crate::ErrorCode::Conflict).
     ///
     /// ```no_run
     /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -201,7 +201,7 @@ impl Bucket {
     }
 
     /// Sends a value as a [`patch`](Self::patch). Serde writes `None` as `null`, which **removes** the field;
-    /// `skip_serializing_if` leaves it alone.
+    /// use `skip_serializing_if` to leave it unchanged.
     ///
     /// # Errors
     ///
@@ -216,7 +216,7 @@ impl Bucket {
 
     /// Deletes a key. With a causal context or a condition, it deletes the versions that they select.
     /// Otherwise it reads the key first, and deletes what it has read. A value that is written meanwhile
-    /// stays, unless the bucket keeps one value for each key. Deleting a missing key is no error.
+    /// stays, unless the bucket keeps one value for each key. Deleting a missing key is not an error.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -228,8 +228,8 @@ impl Bucket {
         Delete::delete(self.0.clone(), key.as_ref())
     }
 
-    /// Reads a range of the items of a key, in a sorted bucket. The cost follows the number of items that
-    /// are read, and of the deleted ones between them.
+    /// Reads a range of a key's items in a sorted bucket. The cost is proportional to the number of items
+    /// read, including deleted items in the range.
     ///
     /// ```no_run
     /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -245,9 +245,9 @@ impl Bucket {
         Query::new(self.0.clone(), QuerySource::Items(key))
     }
 
-    /// Finds keys by a field of their JSON values, in the order of that field. Each hit is read again, so it
-    /// has the term. The query asks every node. [`Admin::create_index`](crate::admin::Admin::create_index)
-    /// makes the index.
+    /// Finds keys by an indexed field of their JSON values, ordered by that field. The query contacts every
+    /// node, and rereads each hit to verify that it still matches. Create the index with
+    /// [`Admin::create_index`](crate::admin::Admin::create_index).
     ///
     /// ```no_run
     /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -261,8 +261,8 @@ impl Bucket {
         Query::new(self.0.clone(), QuerySource::Index(index.into()))
     }
 
-    /// Follows the bucket: first all its keys, then those that change. The bucket needs
-    /// [a feed](crate::admin::BucketSettings::feed).
+    /// Returns the bucket's change feed: a snapshot of all keys, followed by their changes. The feed must be
+    /// [enabled](crate::admin::BucketSettings::feed).
     ///
     /// ```no_run
     /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -312,14 +312,14 @@ impl Bucket {
         put.with_update_kind(quorate_wire::UpdateKind::Add)
     }
 
-    /// Gives a key's value a new time to live, without sending the value: the bucket's, or what
-    /// [`ttl`](Put::ttl) or [`never_expires`](Put::never_expires) says. Fails with
-    /// [`NotFound`](crate::ErrorCode::NotFound) if there is no value.
+    /// Resets a key's TTL without resending its value. Uses the bucket's TTL, unless you call
+    /// [`ttl`](Put::ttl) or [`never_expires`](Put::never_expires). Fails with
+    /// [`NotFound`](crate::ErrorCode::NotFound) if the key has no value.
     ///
-    /// In a strong bucket this is atomic. With siblings, a put or delete that has read the value still
-    /// replaces it, and different siblings must be merged first. Other buckets refuse it.
+    /// Renewal is atomic in a strong bucket. In a siblings bucket, a write with an earlier context still
+    /// replaces the value, and differing siblings must be merged first. Other bucket modes reject renewals.
     pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
-        // A session must not add its context, which would be a condition.
+        // A session must not add its context, because the node would treat it as a precondition.
         let put = self.put(key, Bytes::new()).without_implicit_context();
         put.with_update_kind(quorate_wire::UpdateKind::Renew)
     }
@@ -329,9 +329,9 @@ impl Bucket {
         self.delete(key).sort(member)
     }
 
-    /// Adds to a number in a counter bucket or a strong bucket. The value is a 64-bit signed integer as
-    /// decimal text, and a missing key counts as 0. A counter needs no majority, and wraps around. A strong
-    /// bucket gives each increment its own sum, and refuses one that would overflow.
+    /// Adds to a number in a counter or strong bucket. The value is a 64-bit signed integer as decimal text,
+    /// and a missing key counts as 0. A counter needs no majority, and wraps around on overflow. A strong
+    /// bucket returns the exact result of each increment, and rejects an overflow.
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -363,9 +363,9 @@ impl Bucket {
     /// `merge` gets no siblings. If another client writes between the read and the write, the update
     /// begins again, so `merge` may run several times.
     ///
-    /// Only a strong bucket notices every other writer. With siblings, two updates may both succeed,
-    /// and the next `merge` gets both results. Where the last write wins, one of them may be lost.
-    /// A document is one sibling, and two updates of it merge field by field.
+    /// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both
+    /// succeed, and the next `merge` gets both results. With last-write-wins, one update may be lost. A
+    /// document is a single sibling, and concurrent updates merge field by field.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -427,8 +427,8 @@ impl Bucket {
     }
 
     /// Reads a document, lets `edit` change it, and writes it back, as an [`update`](Self::update). Fields
-    /// that `edit` leaves alone stay exactly as they are, also those that `T` does not know. A missing key
-    /// counts as `{}`, so a struct needs `#[serde(default)]` to create one. In mode `document`, it treats
+    /// that `edit` leaves alone stay exactly as they are, including those that `T` does not know. A missing
+    /// key counts as `{}`, so a struct needs `#[serde(default)]` to create one. In mode `document`, it treats
     /// the expiry as a patch does.
     ///
     /// The update fails and writes nothing if the value is not a `T`, or if the key has siblings.

@@ -30,9 +30,9 @@ const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
     timeout: Timeout,
-    /// True in the clone of an operation that has its permit already, or needs none.
+    /// True if this clone bypasses the admission queue, because its operation has a permit or needs none.
     pub(crate) skips_queue: bool,
-    /// The guard of all writes, in a clone that is used for one bucket only.
+    /// A bucket precondition to attach to every write. Set only in clones that write to a single bucket.
     pub(crate) write_guard: Option<quorate_wire::WriteGuard>,
 }
 
@@ -56,18 +56,18 @@ pub struct ClientBuilder {
 impl ClientBuilder {
     /// Sets the timeout of connecting, and the default timeout of each operation with all its retries.
     ///
-    /// The default, five seconds, outlasts the two seconds in which nodes notice a failure. With a shorter
-    /// timeout, more writes end as *unknown* when a node dies. A timeout above 30 days is cut to 30 days.
+    /// The default of five seconds exceeds the two seconds that nodes need to detect a failure. With less,
+    /// more writes have an unknown outcome when a node dies. Timeouts are capped at 30 days.
     ///
-    /// A timeout that is set, here or for one operation, includes the time in the queue. The default
-    /// begins after the queue, in which an operation stays until no answer has come for five seconds.
+    /// An explicit timeout, set here or per operation, includes the time in the client's queue. The default
+    /// timeout excludes it: a queued operation fails only if the cluster serves nothing for five seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = Timeout::Explicit(timeout.min(TIMEOUT_MAX));
         self
     }
 
-    /// Sets how many operations are in flight at a time: at least 1, and 256 by default. Further ones wait in
-    /// a queue. A write counts once more for each 32 KiB of its value. Waits and feeds do not count.
+    /// Sets the maximum number of operations in flight: at least 1, and 256 by default. Others are queued. A
+    /// write takes one extra slot per 32 KiB of its value. Long polls and feeds do not count.
     pub const fn max_in_flight(mut self, operations: usize) -> Self {
         self.settings.in_flight_max = operations;
         self
@@ -80,14 +80,14 @@ impl ClientBuilder {
         self
     }
 
-    /// Runs the connections on this runtime instead of a thread of their own, which saves two thread switches
-    /// for each request. While that runtime is blocked, no lock is renewed. Its end closes the client.
+    /// Runs the connections on this runtime instead of a dedicated thread, saving two thread switches per
+    /// request. Locks are not renewed while the runtime is blocked, and its shutdown closes the client.
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);
         self
     }
 
-    /// Sends every request to the node at this `HOST:DEFAULT_PORT`. The client then fails whenever that node
+    /// Sends every request to the node at this `HOST:PORT`. The client then fails whenever that node
     /// does, so this is for tests and diagnosis.
     pub fn pin(mut self, node: impl Into<String>) -> Self {
         self.settings.pinned_node = Some(node.into());
@@ -96,18 +96,18 @@ impl ClientBuilder {
 
     /// Sets the site whose nodes the client uses, instead of the profile's [`site`](Profile::site).
     ///
-    /// A client never changes its site by itself, even if all nodes there are down. Another site may lack
-    /// its newest writes, so its reads would go back.
+    /// A client never fails over to another site, even if all local nodes are down. Another site may lack the
+    /// client's latest writes, so reads could return older data.
     pub fn site(mut self, site: impl Into<String>) -> Self {
         self.settings.profile.site = Some(site.into());
         self
     }
 
-    /// Connects to the first node of the profile that answers, and learns the ring from it.
+    /// Connects to the first node of the profile that responds, and learns the ring from it.
     ///
     /// # Errors
     ///
-    /// If the certificates cannot be read or are refused, or no node answers within the timeout. Also if
+    /// If the certificates cannot be read or are rejected, or no node responds within the timeout. Also if
     /// the nodes are not in the client's site.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let runtime = self.io_runtime()?;
@@ -185,10 +185,10 @@ impl Client {
         self.pool.op_id()
     }
 
-    /// Closes all connections, also those of clones. Returns once the nodes have been told. Later
-    /// operations fail at once.
+    /// Closes all connections, including those of clones, and notifies the nodes. Later operations fail
+    /// immediately.
     ///
-    /// Locks whose guards were dropped get two seconds to be released. Those that are still held are lost.
+    /// Waits up to two seconds to release locks whose guards were dropped. Locks still held are lost.
     pub async fn close(self) {
         self.pool.close().await;
     }
@@ -198,14 +198,14 @@ impl Client {
         self.effective_timeout(requested).duration()
     }
 
-    /// As [`timeout`](Self::timeout), and tells whether the caller has set it.
+    /// Like [`timeout`](Self::timeout), but also reports whether the timeout is explicit or the default.
     pub(crate) fn effective_timeout(&self, requested: Option<Duration>) -> Timeout {
         requested.map_or(self.timeout, |requested| {
             Timeout::Explicit(requested.min(TIMEOUT_MAX))
         })
     }
 
-    /// Sends a write under a new operation id of this client, which it returns with the answer.
+    /// Sends a write with a newly allocated operation id, and returns the id and the response.
     pub(crate) async fn call_with_new_id(
         &self,
         mut request: Request,
@@ -217,7 +217,8 @@ impl Client {
         if !self.pool.clock.is_fresh(begun) {
             Box::pin(self.sync_clock(begun, timeout / 2)).await;
             if begun.elapsed() > timeout / 4 * 3 {
-                // The caller's runtime was blocked. With so little time, the write would end as unknown.
+                // The caller's runtime was blocked. Sending with so little time left risks an unknown
+                // outcome.
                 match limit {
                     Timeout::Default(_) => begun = Instant::now(),
                     Timeout::Explicit(_) => timeout = Duration::ZERO,
@@ -242,17 +243,17 @@ impl Client {
             if !(is_future_dated && mem::take(&mut is_first)) {
                 return (id, result);
             }
-            // The cluster's time was set back. The node dates this write, and its answer has the time.
+            // The cluster's clock moved backwards. Retry without a timestamp; the response has the new time.
             self.pool.clock.invalidate();
         }
     }
 
-    /// Asks a node for the cluster's time. If none answers, writes go without a date.
+    /// Fetches the cluster's time from a node. If that fails, writes are sent without a timestamp.
     async fn sync_clock(&self, begun: Instant, timeout: Duration) {
         let fetch_time = async {
             let _turn = self.pool.clock_sync_lock.lock().await;
             if !self.pool.clock.is_fresh(begun) {
-                // The write itself will report why no node answers.
+                // Ignore errors: the write that follows will report them.
                 let _ = self
                     .call(Request::Ring, Idempotency::Read, Some(timeout))
                     .await;

@@ -1,8 +1,8 @@
-//! The cluster's time: what nodes have reported, advanced by a stopwatch (after Cristian, 1989).
+//! Estimates the cluster's time from node responses and the local monotonic clock (Cristian, 1989).
 //!
-//! It dates each write. If a node receives a write seconds after its date, the write may have been sent
-//! elsewhere and superseded since, so the node treats it as a retry. The client's wall clock may be wrong,
-//! and only tells when to ask again.
+//! The estimate timestamps each write. A node treats a write that arrives seconds after its timestamp as a
+//! retry, because it may have been applied elsewhere and overwritten since. The client's wall clock may be
+//! wrong, so it is used only to decide when to refresh the estimate.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -11,11 +11,11 @@ use std::{
 
 use tokio::time::Instant;
 
-/// An estimate that no prompt answer has confirmed for this long may have drifted.
+/// The estimate expires, because of clock drift, if no fast response has confirmed it for this long.
 const ESTIMATE_TTL: Duration = Duration::from_mins(1);
-/// How long the client believes that the cluster does not know its time.
+/// How long to cache a response in which the node did not know the cluster's time.
 const UNKNOWN_TIME_TTL: Duration = Duration::from_secs(1);
-/// An answer that takes longer gives only a lower bound of the time.
+/// A response that takes longer than this gives only a lower bound on the cluster's time.
 const PRECISE_RTT_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ struct TimeEstimate {
     /// The cluster's time at `observed_at`, since 1970; `None` if the node did not know it.
     time: Option<Duration>,
     observed_at: Instant,
-    /// The wall clock at `observed_at`. It runs on while the host is suspended, and the stopwatch does not.
+    /// The wall clock at `observed_at`, to detect a host suspend, during which the monotonic clock stops.
     wall: SystemTime,
     fresh_until: Instant,
 }
@@ -44,8 +44,8 @@ impl TimeEstimate {
 }
 
 impl ClusterClock {
-    /// Records the time in the answer to a request that was `sent` then, in Unix milliseconds. Zero means
-    /// that the node does not know it.
+    /// Updates the estimate from the response to a request that started at `sent`. `time_ms` is the reported
+    /// time in Unix milliseconds, or zero if the node does not know the time.
     pub(crate) fn observe(&self, time_ms: u64, sent: Instant, now: Instant) {
         let wall = wall_clock();
         let took = now.saturating_duration_since(sent);
@@ -55,7 +55,7 @@ impl ClusterClock {
         if time_ms == 0 && expected.is_some() {
             return;
         }
-        // The node has read its clock at some moment of the request. So a slow answer sets nothing back.
+        // The node read its clock during the request, so the time is now at most `took` after `reported`.
         let reported = Duration::from_millis(time_ms);
         let time = expected.map_or(reported, |time| time.clamp(reported, reported + took));
         let fresh_until = match time_ms {
@@ -71,7 +71,7 @@ impl ClusterClock {
         });
     }
 
-    /// True if the estimate can date a write that has `begun` then. Otherwise the client asks a node first.
+    /// True if the estimate is recent enough to timestamp a write that started at `begun`.
     pub(crate) fn is_fresh(&self, begun: Instant) -> bool {
         self.estimate().is_some_and(|current| {
             begun <= current.observed_at || current.is_fresh(Instant::now(), wall_clock())
@@ -111,7 +111,7 @@ mod tests {
         let clock = ClusterClock::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(clock.time_ms(start), 0, "nobody has told it");
+        assert_eq!(clock.time_ms(start), 0, "no time was reported yet");
         clock.observe(1_000, start, start);
         clock.observe(0, after(10), after(10));
         clock.observe(11_000, after(10), after(20));

@@ -26,8 +26,8 @@ pub(crate) fn is_equivalent(one: &[u8], other: &[u8]) -> bool {
         })
 }
 
-/// Returns `stored` with the changes that `edit` makes to it as a `T`. All other fields keep their text, also
-/// those that a `T` would drop or round.
+/// Deserializes `stored` as a `T`, runs `edit`, and applies only the resulting changes to `stored`. Other
+/// fields keep their exact text, even if `T` would drop or round them.
 pub(crate) fn apply_edit<T: Serialize + DeserializeOwned>(
     stored: &[u8],
     edit: impl FnOnce(&mut T),

@@ -153,8 +153,8 @@ impl Error {
         Self { body, op_id }
     }
 
-    /// Converts the error of the read that precedes a delete. The node advises a lower `r`, which a delete
-    /// does not take.
+    /// Rewrites the error of the read that precedes a delete. The node's advice to lower `r` does not apply,
+    /// because deletes have no such option.
     pub(crate) fn with_delete_advice(mut self) -> Self {
         if self.body.cause == Some(Cause::ReadQuorum) {
             *self.body = ErrorBody::new(self.code(), self.body.problem())
@@ -190,19 +190,19 @@ pub enum ConnectError {
     /// No socket can be opened.
     #[error("cannot open a socket: {0}")]
     Socket(#[from] std::io::Error),
-    /// No node of the profile answered as a member of the cluster.
+    /// No node of the profile responded as a member of the cluster.
     #[error("no node could be reached: {}", join_truncated(tried))]
     Unreachable {
         /// Each node address that was tried, and why connecting to it failed.
         tried: Vec<String>,
     },
-    /// A node refused the client, or belongs to another cluster.
+    /// A node rejected the client, or belongs to another cluster.
     #[error("{0}")]
     Denied(String),
     /// The nodes of the profile are not in the client's site, or not all in one site.
     #[error("{0}")]
     Site(String),
-    /// A node answered, but did not report its ring.
+    /// A node responded, but did not report its ring.
     #[error("cannot fetch the ring: {0}")]
     Ring(String),
 }

@@ -1,7 +1,7 @@
-//! Keeps feeds and waiters away from the nodes that have failed them.
+//! Steers feeds and long polls away from nodes on which they have recently failed.
 //!
-//! They ask again and again, and routing alone would choose the same nodes each time: a node that is cut off
-//! from its peers still answers its clients fast.
+//! These requests repeat, and latency-based routing would choose the same node each time, because a node that
+//! is partitioned from its peers still responds quickly to clients.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use crate::node_link::NodeLink;
 
-/// How long a node is avoided. It is longer than several requests that wait.
+/// How long a failed node is avoided. This spans several long polls.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 
-/// The nodes that feeds and waiters avoid, each with the time of its failure.
+/// The nodes that feeds and long polls avoid, each with the time of its failure.
 #[derive(Debug, Default)]
 pub(crate) struct Failover(Mutex<Vec<(Arc<NodeLink>, Instant)>>);
 
@@ -24,15 +24,14 @@ impl Failover {
         self.0.lock().expect("nothing panics with this lock")
     }
 
-    /// Avoids a node that has failed.
     pub(crate) fn avoid(&self, link: &Arc<NodeLink>) {
         let mut avoided = self.avoided();
         avoided.retain(|(known, _)| !Arc::ptr_eq(known, link));
         avoided.push((link.clone(), Instant::now()));
     }
 
-    /// Returns what `choose_except` finds without the nodes that were `tried` or are avoided. If no node is
-    /// left, none is avoided any longer.
+    /// Chooses a node with `choose_except`, excluding both `tried` and recently failed nodes. If that
+    /// excludes every node, forgets the failures and chooses again.
     pub(crate) fn choose(
         &self,
         tried: &[Arc<NodeLink>],

@@ -28,7 +28,6 @@ pub(crate) struct NewConnection {
 }
 
 impl NewConnection {
-    /// Returns the site of the node.
     pub(crate) fn site(&self) -> &str {
         match self.reply.site.as_str() {
             "" => MAIN_SITE,

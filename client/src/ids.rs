@@ -1,15 +1,15 @@
 //! Contexts, cursors and operation ids, which callers keep between operations.
 //!
-//! Clients cannot read a context. It says which versions of a key its holder has seen, and only
-//! nodes can decode it.
+//! A context identifies the versions of a key that a read has seen. It is opaque to clients; only nodes can
+//! decode it.
 
 use std::{fmt, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 
-/// The values of one key that a read has seen. A write of that key with this context replaces exactly
-/// those values. A context stays valid in other processes and through other nodes.
+/// A causal context, which identifies the versions of a key that a read has seen. A write with this context
+/// replaces exactly those versions. A context is valid in any process and on any node.
 ///
 /// ```no_run
 /// # use quorate_client::*;
@@ -114,15 +114,15 @@ impl Cursor {
 pub struct OpId([u8; 16]);
 
 impl OpId {
-    /// An id from 16 unique bytes. For busy keys, prefer a UUID of version 7: its time shows that the
-    /// operation is new.
+    /// Creates an id from 16 unique bytes. For frequently written keys, prefer a version 7 UUID, whose
+    /// timestamp lets nodes recognise the operation as new.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// An id from a hash of the data that identifies the operation. Six bits are overwritten, so that no
-    /// node takes a part of the hash for a date.
+    /// Creates an id from a hash of the data that identifies the operation. The six UUID version and variant
+    /// bits are overwritten, so that nodes do not mistake part of the hash for a timestamp.
     #[must_use]
     pub const fn from_hash(hash: [u8; 16]) -> Self {
         Self(

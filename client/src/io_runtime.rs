@@ -1,7 +1,7 @@
 //! The runtime that drives a client's connections and renews its locks.
 //!
-//! By default it has a thread of its own. A client then works from any runtime, also after the one that
-//! made it has ended, and a caller that blocks its own runtime loses neither a connection nor a lock.
+//! By default it runs on a dedicated thread. A client can then be used from any runtime, and outlives the one
+//! that created it. A caller that blocks its own runtime loses neither connections nor locks.
 
 use std::{io, sync::Arc, thread};
 
@@ -42,8 +42,7 @@ impl IoRuntime {
         }
     }
 
-    /// Runs `work` here, so that its sockets and tasks belong to this runtime.
-    /// Dropping the future cancels it.
+    /// Spawns `work` on this runtime, which then owns its sockets and tasks. Dropping the future cancels it.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

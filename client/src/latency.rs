@@ -1,4 +1,4 @@
-//! Measures how fast a node answers. Pure: samples and the time are inputs.
+//! Estimates a node's latency. The caller supplies the samples and the current time.
 //!
 //! The latency is smoothed as in TCP. It decays while there are no samples, so that a node that was slow
 //! once is tried again.
@@ -12,7 +12,7 @@ const SLOW_THRESHOLD_MAX: Duration = Duration::from_secs(1);
 /// Time without a sample after which the expected latency is halved.
 const HALF_LIFE: Duration = Duration::from_secs(2);
 
-/// How fast one node answers.
+/// The smoothed mean and deviation of one node's latency.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LatencyEstimator {
     mean_us: u64,
@@ -34,7 +34,7 @@ impl LatencyEstimator {
         self.mean_us = ((7 * self.mean_us + sample) / 8).max(1);
     }
 
-    /// The expected latency of the next answer; zero if unknown.
+    /// The expected latency of the next response; zero if unknown.
     pub(crate) fn expected(self, now: Instant) -> Duration {
         let Some(at) = self.last_sample_at else {
             return Duration::ZERO;
@@ -44,7 +44,7 @@ impl LatencyEstimator {
         Duration::from_micros(self.mean_us.checked_shr(halves).unwrap_or(0))
     }
 
-    /// How long an answer may take before the node counts as slow.
+    /// How long a response may take before the node counts as slow.
     pub(crate) fn slow_threshold(self) -> Duration {
         if self.mean_us == 0 {
             return SLOW_THRESHOLD_MAX;

@@ -119,19 +119,19 @@
 //!
 //! # Errors and retries
 //!
-//! The client retries on other nodes, after random pauses, until the timeout of the operation: five
-//! seconds by default. A budget that only answers refill limits the retries. When it is empty, an overloaded
-//! cluster is asked again at most once a second. A retried write keeps its operation id,
-//! so it is applied once.
+//! The client retries on other nodes, with jittered backoff, until the operation's timeout: five seconds by
+//! default. Retries draw on a budget that completed requests refill. When the budget is empty, a request to
+//! an overloaded cluster is retried at most once a second. A retried write keeps its operation id, so it is
+//! applied once.
 //!
 //! An [`Error`] says whether the write was applied ([`Error::outcome`]), and whether another attempt
 //! makes sense ([`Error::retry`]).
 //!
 //! # Backpressure
 //!
-//! Start as many operations as you like: [256 are in flight](ClientBuilder::max_in_flight), and the others
-//! wait for their turn. One that times out in this queue was not applied. Waits and feeds have a queue and
-//! a retry budget of their own, and the renewal and release of a lock never queue.
+//! You can start any number of operations: [256 are in flight](ClientBuilder::max_in_flight), and the others
+//! are queued. An operation that times out in the queue was not applied. Long polls and feeds have a separate
+//! queue and retry budget. Lock renewals and releases bypass the queue.
 //!
 //! # Runtimes and threads
 //!
@@ -140,9 +140,9 @@
 //!
 //! # Routing
 //!
-//! The client knows the ring, and the nodes tell it when the ring changes. It sends a request to a
-//! replica of the key, and avoids replicas that are slow or far away. If that node takes much longer
-//! than usual for a read, the client asks another one. Each request is a `tracing` span.
+//! The client caches the ring, and nodes push updates to it. It sends each request to a replica of the key,
+//! avoiding slow or distant replicas. An unusually slow read is also sent to a second node. Each request is a
+//! `tracing` span.
 //!
 //! Programs without async code use [`blocking::Client`].
 

@@ -1,14 +1,14 @@
-//! A lane is one open connection to one node: a long stream with many frames in each direction.
+//! One open connection to a node, which multiplexes requests over a single long-lived QUIC stream.
 //!
-//! Callers encode requests into the lane's outgoing buffer, and wait for their answers. One task
-//! writes all buffered requests at once; another reads answers and delivers them by request id.
+//! Callers encode requests into the send buffer, and wait for their responses. One task writes all buffered
+//! requests together; another reads responses and dispatches them by request id.
 //!
-//! The buffer and the number of unanswered requests are limited. A node that stops reading is
+//! The buffer and the number of outstanding requests are limited. A node that stops reading is
 //! therefore sent no more requests, and cannot use up the client's memory: callers choose another
 //! node.
 //!
-//! Dropping a request cancels it, and the node skips it if it has not started. A lane does not
-//! reconnect: when it closes, all waiting requests end.
+//! Dropping a request cancels it, and the node skips it if it has not started. A closed connection is never
+//! reopened, and all its outstanding requests fail.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -32,30 +32,30 @@ use quorate_wire::{
     frame::{append_cancel, kind},
 };
 
-/// The outgoing buffer refuses requests once it holds this many bytes. Below that, it accepts a
+/// The outgoing buffer rejects requests once it holds this many bytes. Below that, it accepts a
 /// request of any size.
 const SEND_BUFFER_BYTES_MAX: usize = 8 << 20;
-/// The maximum number of unanswered requests on one connection. It exceeds what a node accepts from
+/// The maximum number of outstanding requests on one connection. It exceeds what a node accepts from
 /// all its clients together.
 const REQUESTS_MAX: usize = 16_384;
-/// Long polls start in groups of this size, and at most two groups are unread by the node. Otherwise a plain
-/// request could wait behind thousands of them.
+/// Long polls are sent in groups of this size, with at most two groups not yet read by the node. Otherwise an
+/// ordinary request could queue behind thousands of long polls.
 const LONG_POLL_GROUP: u16 = 64;
 
 /// The maximum number of chunks that one read takes from the QUIC stream.
 const READ_CHUNKS: usize = 32;
-/// How many answers to gets the reading task delivers before it yields, so that callers can send new
+/// How many responses to gets the reading task delivers before it yields, so that callers can send new
 /// requests. Otherwise client and nodes would take turns instead of working at the same time.
 const GETS_PER_YIELD: usize = 32;
-/// The maximum number of groups in which the answers from one stream read are delivered. The task
+/// The maximum number of groups in which the responses from one stream read are delivered. The task
 /// yields between groups, and in a busy program each yield adds delay.
 const DISPATCH_GROUPS_MAX: usize = 4;
-/// If a node owes answers and is silent for this time, the client probes it with a small request.
+/// If requests are outstanding and nothing arrives for this long, the client probes the node.
 const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(700);
-/// The first pause before a node that seems distant is measured again. Each further pause is 50 % longer.
+/// The initial delay before remeasuring a high round-trip time. Each further delay is 50 % longer.
 const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 
 /// Why a request was not sent.
@@ -63,7 +63,7 @@ const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 pub(crate) enum SendError {
     /// The connection is closed.
     Closed,
-    /// Too many requests are unanswered, or too many bytes unsent. Contains the name of the limit.
+    /// Too many requests are outstanding, or too many bytes unsent. Contains the name of the limit.
     Full(Limit),
     /// The request cannot be encoded.
     Encode(EncodeError),
@@ -72,7 +72,7 @@ pub(crate) enum SendError {
 #[derive(Debug)]
 struct ConnectionState {
     send_buffer: BytesMut,
-    /// The number of requests in the outgoing buffer `send_buffer`.
+    /// The number of requests in `send_buffer`.
     unsent: usize,
     pending: PendingRequests<oneshot::Sender<Frame>>,
     closed: bool,
@@ -87,7 +87,7 @@ struct Liveness {
     probe_sent: bool,
 }
 
-/// An open QUIC connection to one node, with its unsent and unanswered requests.
+/// An open QUIC connection to one node, with its unsent and outstanding requests.
 #[derive(Debug)]
 pub(crate) struct NodeConnection {
     quic: Connection,
@@ -105,7 +105,7 @@ pub(crate) struct NodeConnection {
 impl NodeConnection {
     /// Spawns the connection's reading and writing tasks in `tracker`, after the exchange of Hello.
     /// `reader` may already contain bytes that followed the node's Hello. The callback `on_ring_update`
-    /// gets the node's name and every ring that the node sends unasked.
+    /// receives the node's name and every ring update that the node pushes.
     pub(crate) fn start(
         quic: Connection,
         hello: &quorate_wire::HelloReply,
@@ -208,8 +208,9 @@ impl NodeConnection {
         }
     }
 
-    /// Admits another group of long polls whenever the node has read one. They have no early answer, but the
-    /// node reads in order, so the answer to a later request shows that.
+    /// Admits another group of long polls whenever the node has read a group. Long polls are not
+    /// acknowledged, but the node reads in order, so the response to a later probe proves that it has read
+    /// them.
     async fn pace_long_polls(self: Arc<Self>) {
         while let Ok(group) = self
             .unread_long_polls
@@ -224,9 +225,8 @@ impl NodeConnection {
         }
     }
 
-    /// Probes a node that seems distant, in case it was only busy during the handshake. Routing avoids such a
-    /// node, so no request would correct the estimate. Nor do keep-alives, whose acknowledgements are
-    /// delayed.
+    /// Probes a node with a high round-trip time, which may only have been busy during the handshake. Nothing
+    /// else would correct the estimate: routing avoids the node, and keep-alives are acknowledged late.
     async fn remeasure_rtt(self: Arc<Self>) {
         let mut pause = REMEASURE_RTT_AFTER;
         while timeout(pause, self.quic.closed()).await.is_err()
@@ -239,7 +239,7 @@ impl NodeConnection {
         }
     }
 
-    /// Cancels a request whose answer is no longer needed: frees its slot and tells the node.
+    /// Cancels a request whose response is no longer needed: frees its slot and tells the node.
     fn cancel(&self, id: u64) {
         let mut shared = self.lock();
         let waited = shared.pending.take(id).is_some();
@@ -265,12 +265,12 @@ impl NodeConnection {
         self.wake_writer.notify_one();
         self.long_poll_permits.close();
         self.unread_long_polls.close();
-        // Dropping the answer channels tells every waiting caller that the connection is lost.
+        // Dropping the response channels tells every waiting caller that the connection is lost.
         drop(waiting);
     }
 
-    /// Closes the connection if the node owes answers and sends no datagrams. Call this often: a
-    /// killed node sends nothing, and QUIC alone would notice only after half a minute.
+    /// Closes the connection if requests are outstanding and no datagrams arrive. Call this often, because
+    /// QUIC alone takes half a minute to detect a killed node.
     pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
         let datagrams = self.quic.stats().udp_rx.datagrams;
         let unresponsive_for = {
@@ -289,7 +289,7 @@ impl NodeConnection {
                 return;
             }
             if !liveness.probe_sent && now.duration_since(liveness.last_received) > PROBE_AFTER {
-                // This process may have been paused. The node still gets its full time to answer the probe.
+                // This process may have been paused, so give the node the full time to respond to the probe.
                 liveness.last_received = now - PROBE_AFTER;
             }
             let unresponsive_for = now.duration_since(liveness.last_received);
@@ -309,7 +309,7 @@ impl NodeConnection {
             );
             self.close(close::REPLACED);
         } else if let Err(error) = self.send(&Request::Ring) {
-            // The probe only has to provoke a QUIC acknowledgement, so ignore its answer and any failure.
+            // The probe only has to provoke a QUIC acknowledgement, so ignore its response and any failure.
             tracing::trace!(node = self.node, ?error, "cannot send a liveness probe");
         }
     }
@@ -373,14 +373,13 @@ impl NodeConnection {
         self.close(code);
     }
 
-    /// Pairs each answer frame with the caller that waits for it. Passes rings that the node sent
-    /// unasked to `on_ring_update`.
+    /// Pairs each response frame with its waiting caller, and passes pushed rings to `on_ring_update`.
     fn match_responses(
         &self,
         frames: &mut Vec<Frame>,
         on_ring_update: impl Fn(&str, &[u8]),
     ) -> Vec<MatchedResponse> {
-        // Frames with id zero answer no request: the node sends them unasked.
+        // Frames with id zero are pushed by the node, and belong to no request.
         let pushed = frames.extract_if(.., |frame| frame.id == 0);
         for frame in pushed.filter(|frame| frame.kind == kind::RING_REPLY) {
             on_ring_update(&self.node, &frame.body);
@@ -393,10 +392,10 @@ impl NodeConnection {
     }
 }
 
-/// An answer, and the caller that waits for it.
+/// A response, and the caller that waits for it.
 type MatchedResponse = (oneshot::Sender<Frame>, Frame);
 
-/// Passes each answer to its caller. Yields after each group of gets, so that their callers can send
+/// Passes each response to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
 async fn dispatch(responses: Vec<MatchedResponse>) {
     let group = GETS_PER_YIELD.max(responses.len().div_ceil(DISPATCH_GROUPS_MAX));
@@ -407,7 +406,7 @@ async fn dispatch(responses: Vec<MatchedResponse>) {
             gets = 0;
         }
         gets += usize::from(frame.kind == kind::GET_REPLY);
-        // Ignore a send error: the caller may just have stopped waiting for this answer.
+        // Ignore a send error: the caller may just have stopped waiting for this response.
         drop(sender.send(frame));
     }
 }
@@ -422,7 +421,7 @@ pub(crate) struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Waits for the answer; `None` if the connection was lost first. Cancel-safe.
+    /// Waits for the response; `None` if the connection was lost first. Cancel-safe.
     pub(crate) async fn response(&mut self) -> Option<Frame> {
         let response = (&mut self.receiver).await.ok();
         self.is_complete = true;
@@ -447,7 +446,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the sizes of the groups in which `copy_client_files` delivers `count` answers of this kind.
+    /// Returns the sizes of the groups in which `dispatch` delivers `count` responses of this kind.
     fn dispatch_group_sizes(kind: u16, count: usize) -> Vec<usize> {
         let frame = Frame {
             kind,

@@ -21,12 +21,12 @@ use crate::{
     transport::ConnectFailure,
 };
 
-/// When a connection attempt has taken this long, requests turn to other nodes. The attempt continues.
+/// Requests fail over to other nodes once a connection attempt has taken this long. The attempt continues.
 pub(crate) const FAILOVER_AFTER: Duration = Duration::from_secs(1);
 /// How long a request waits for a connection attempt that is already overdue.
 const OVERDUE_DIAL_WAIT: Duration = Duration::from_millis(100);
 
-/// How long the client avoids a draining node after that node has refused a request.
+/// How long the client avoids a draining node after that node has rejected a request.
 const AVOID_DRAINING_FOR: Duration = Duration::from_secs(2);
 
 /// How often the client reads a connection's round-trip time. Reading it takes the connection's lock.
@@ -47,9 +47,9 @@ pub(crate) enum DialCause {
     Transient,
     /// The node or DNS has not responded yet, and may only be slow.
     TimedOut,
-    /// The node has refused the client's certificate: it is revoked, has expired, or is not trusted.
+    /// The node has rejected the client's certificate: it is revoked, has expired, or is not trusted.
     CertificateRejected,
-    /// The two sides do not fit for another permanent reason, such as a role or the cluster id.
+    /// Another permanent failure, such as a wrong role or cluster id.
     Denied,
     /// The node is not in the client's site.
     OtherSite,
@@ -63,7 +63,7 @@ impl DialError {
         }
     }
 
-    /// Returns the error for a client that cannot connect at all. `None` if another attempt may succeed.
+    /// Converts a permanent failure to a [`ConnectError`]. Returns `None` if another attempt may succeed.
     pub(crate) fn permanent_error(&self, node: &str) -> Option<ConnectError> {
         let message = format!("{node}: {self}");
         match self.cause {
@@ -85,7 +85,7 @@ struct DialState {
     began: Option<Instant>,
 }
 
-/// Latency and unanswered requests of a node.
+/// Latency and outstanding requests of a node.
 #[derive(Debug, Default)]
 struct NodeStats {
     latency: LatencyEstimator,
@@ -93,15 +93,15 @@ struct NodeStats {
     min_rtt: Duration,
     rtt_measured_at: Option<Instant>,
     in_flight: usize,
-    /// The start of the node's present silence: its last answer, or the first request sent to it
-    /// after it had answered all earlier ones.
+    /// The time of the node's last response, or of the first request after an idle period, whichever is
+    /// later.
     waiting_since: Option<Instant>,
     /// Until this time the client avoids the node, because the node is draining.
     draining_until: Option<Instant>,
 }
 
 impl NodeStats {
-    /// True if the node has unanswered requests, and has been silent for much longer than its usual latency.
+    /// True if the node has outstanding requests, and has not responded for much longer than usual.
     fn is_unresponsive(&self, now: Instant) -> bool {
         let waited = self
             .waiting_since
@@ -111,7 +111,7 @@ impl NodeStats {
     }
 }
 
-/// A node, as the client knows it.
+/// The client's state for one node: its address, connection and latency statistics.
 #[derive(Debug)]
 pub(crate) struct NodeLink {
     /// The name that the node's certificate must have, if known from the ring.
@@ -161,7 +161,7 @@ impl NodeLink {
         self.dial_state().began = Some(now);
     }
 
-    /// Returns until when a request waits for a connection to this node, before it tries another node.
+    /// Returns the time at which a request stops waiting for this connection and tries another node.
     pub(crate) fn failover_at(&self, now: Instant) -> Instant {
         let is_dialling = self.dial_lock.try_lock().is_err();
         let began = self
@@ -255,7 +255,7 @@ impl NodeLink {
         }
     }
 
-    /// Records that the node has refused a request because it is draining, so that routing avoids it.
+    /// Records that the node has rejected a request because it is draining, so that routing avoids it.
     pub(crate) fn mark_draining(&self, now: Instant) {
         self.stats().draining_until = Some(now + AVOID_DRAINING_FOR);
     }
@@ -268,7 +268,7 @@ impl NodeLink {
             && self.dial_lock.try_lock().is_ok()
     }
 
-    /// Counts a new request to the node as unanswered, until the returned guard is dropped.
+    /// Counts a new request to the node as outstanding, until the returned guard is dropped.
     pub(crate) fn begin_request(self: &Arc<Self>, now: Instant) -> InFlightGuard {
         let mut stats = self.stats();
         if stats.in_flight == 0 {
@@ -278,14 +278,14 @@ impl NodeLink {
         InFlightGuard(self.clone())
     }
 
-    /// Records that the node has answered a request, and how long that took.
+    /// Records the latency of a response from the node.
     pub(crate) fn record_response(&self, took: Duration, now: Instant) {
         let mut stats = self.stats();
         stats.latency.record(took, now);
         stats.waiting_since = Some(now);
     }
 
-    /// How long an answer may take before the node counts as slow.
+    /// How long a response may take before the node counts as slow.
     pub(crate) fn slow_threshold(&self) -> Duration {
         self.stats().latency.slow_threshold()
     }
@@ -301,7 +301,7 @@ impl NodeLink {
     }
 }
 
-/// A guard that counts one request to a node as unanswered, until it is dropped.
+/// A guard that counts one request to a node as outstanding, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlightGuard(Arc<NodeLink>);
 
@@ -342,7 +342,7 @@ mod tests {
             drop(request);
         }
         let later = start + Duration::from_mins(1);
-        assert!(!unresponsive(later), "it owes nothing");
+        assert!(!unresponsive(later), "no request is outstanding");
         let request = link.begin_request(later);
         assert!(!unresponsive(later + Duration::from_millis(50)));
         assert!(unresponsive(later + Duration::from_millis(100)));

@@ -1,18 +1,18 @@
-//! Decides which node gets a request. Pure: its inputs are the state of each candidate, in the
-//! order of the key's preference list, and a random number.
+//! Chooses the node for a request. The choice is a pure function of a random number and of the candidates'
+//! states, given in preference-list order.
 //!
-//! Candidates are ranked by class: replicas before nodes that would have to forward, then *gray*
-//! nodes (connected, but silent or much slower than the others), then nodes that cannot be reached.
+//! Candidates are ranked by class: replicas, then nodes that would have to forward, then *degraded* nodes
+//! (connected, but unresponsive or much slower than the others), then unreachable nodes.
 //!
-//! Within the best class, only the nearest nodes are considered. A far coordinator adds its round trip
-//! to every request, and its latency alone does not show that: a quorum may be far from all nodes.
+//! Within the best class, only the nodes with the lowest network round-trip time are considered. Request
+//! latency alone would not reveal a distant coordinator, because the quorum may be far from every node.
 //!
 //! Among these, a read draws two random candidates. It takes the one with the lower
-//! expected delay, from the latency and the number of unanswered requests. With this power of two
+//! expected delay, from the latency and the number of outstanding requests. With this power of two
 //! choices, clients do not all overload the fastest node.
 //!
-//! A packet costs a node more than the get in it. So a get joins the requests that are about to
-//! leave for one of its replicas, up to a limit. Nothing ever waits for a batch to fill.
+//! Handling a packet costs a node more than executing a get. A get therefore prefers a replica that already
+//! has requests in the send buffer, up to a limit. Requests never wait for a batch to fill.
 //!
 //! A write goes to the first candidate, so that one node coordinates all writes of a key, unless
 //! the second one would be much faster.
@@ -38,7 +38,7 @@ pub(crate) struct Candidate {
     pub(crate) health: LinkHealth,
     /// Whether the node is a replica of the key.
     pub(crate) is_replica: bool,
-    /// Number of this client's requests that the node has not answered.
+    /// The number of this client's outstanding requests to the node.
     pub(crate) in_flight: usize,
     /// Number of requests in the connection's outgoing buffer, which will leave as one batch.
     pub(crate) unsent: usize,
@@ -46,7 +46,7 @@ pub(crate) struct Candidate {
     pub(crate) latency: Duration,
     /// The shortest round trip of the connection to the node; zero if unknown.
     pub(crate) min_rtt: Duration,
-    /// True if the node has unanswered requests, and has been silent for longer than usual.
+    /// True if the node has outstanding requests, and has not responded for unusually long.
     pub(crate) unresponsive: bool,
 }
 
@@ -62,10 +62,10 @@ pub(crate) enum Preference {
     Batched,
 }
 
-/// A node counts as gray (connected but slow) if it is slower than the fastest node by this factor.
+/// A node counts as degraded if it is slower than the fastest node by this factor.
 const DEGRADED_FACTOR: u32 = 4;
-/// To count as gray (connected but slow), a node must also be slower than the fastest node by at
-/// least this time. Smaller differences are noise.
+/// To count as degraded, a node must also be slower than the fastest node by at least this time. Smaller
+/// differences are noise.
 const DEGRADED_MARGIN: Duration = Duration::from_millis(10);
 /// Routing avoids a node whose round-trip time exceeds that of the nearest node by more than this.
 pub(crate) const NEARBY_RTT_MARGIN: Duration = Duration::from_millis(5);
@@ -82,7 +82,7 @@ const BATCH_LATENCY_FACTOR: u32 = 2;
 const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
-    /// Estimates how many microseconds this node would take to answer one more request.
+    /// Estimates the latency of one more request to this node, in microseconds.
     fn expected_delay_us(&self) -> u64 {
         let latency = u64::try_from(self.latency.as_micros()).unwrap_or(u64::MAX >> 20);
         latency
@@ -126,12 +126,12 @@ fn lowest_latency(candidates: &[Candidate]) -> Duration {
     fastest.unwrap_or(Duration::MAX / (2 * DEGRADED_FACTOR))
 }
 
-/// True for a replica that is not down, silent or slow: no other node can rank higher.
+/// True for a replica that is not down, unresponsive or slow: no other node can rank higher.
 pub(crate) fn is_healthy_replica(candidates: &[Candidate], at: usize) -> bool {
     candidates[at].rank(lowest_latency(candidates)) <= 1
 }
 
-/// The index of the chosen candidate; `None` only if there are no candidates. `random` is random.
+/// Returns the index of the best candidate, or `None` if there is none. `random` supplies 64 random bits.
 pub(crate) fn pick(candidates: &[Candidate], preference: Preference, random: u64) -> Option<usize> {
     let fastest = lowest_latency(candidates);
     let rank = |one: &Candidate| one.rank(fastest);
@@ -399,7 +399,7 @@ mod tests {
     }
 
     /// Simulates a queue at each of three nodes, one of which is ten times slower. Routing only
-    /// knows latencies and unanswered requests, and must send few reads to the slow node.
+    /// knows latencies and outstanding requests, and must send few reads to the slow node.
     #[test]
     fn slow_node_gets_few_reads_in_queueing_simulation() {
         let service = [100_u64, 100, 1000];

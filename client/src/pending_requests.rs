@@ -1,6 +1,6 @@
-//! Requests that wait for an answer on one connection.
+//! Requests that wait for a response on one connection.
 //!
-//! A request id consists of the number of a slot and its generation. So a late answer to a
+//! A request id consists of the number of a slot and its generation. So a late response to a
 //! cancelled request never reaches the next request in the same slot. The caller of `insert` limits
 //! the number of requests.
 

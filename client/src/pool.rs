@@ -1,7 +1,7 @@
 //! The connections of a client, and the ring that decides which one to use.
 //!
-//! Nodes are dialled when they are needed. A maintenance task detects silent nodes and reconnects
-//! to lost ones, so requests rarely have to wait for either.
+//! Connections are opened on demand. A background task detects unresponsive nodes and reopens lost
+//! connections, so that requests rarely have to wait for either.
 
 use std::{
     sync::{
@@ -42,21 +42,21 @@ use crate::{
 };
 use quorate_wire::{Request, Response, RingReply, WriterPool, decode_body};
 
-/// Waits and feeds in flight. Even if all go to one node, its connection has room for other requests.
+/// The maximum number of long polls in flight. Below one connection's limit, so other requests still fit.
 const LONG_POLLS_MAX: usize = 12_288;
-/// How long a client that ends may take to release its locks, or to tell the nodes.
+/// How long a closing client waits to release its locks, or to notify the nodes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of one connection attempt. A node allows as much for a handshake.
+/// The timeout of one connection attempt, equal to a node's handshake timeout.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the client waits for one seed address (a node listed in the profile) before it also dials
 /// the next.
 const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
 /// Timeout of a request for a newer ring.
 const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the background task checks for silent nodes, and reconnects to lost ones.
+/// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
 
-/// What a [`ClientBuilder`](crate::ClientBuilder) has collected.
+/// The options set through a [`ClientBuilder`](crate::ClientBuilder).
 #[derive(Clone, Debug)]
 pub(crate) struct ClientSettings {
     pub(crate) profile: Profile,
@@ -74,7 +74,7 @@ pub(crate) struct Pool {
     /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
     seeds: Vec<Arc<NodeLink>>,
     pinned: Option<Arc<NodeLink>>,
-    /// The site whose nodes this client uses: the profile's, or else that of the first node that answered.
+    /// The site whose nodes this client uses: from the profile, or else that of the first node to respond.
     site: OnceLock<String>,
     routing_table: ArcSwapOption<RoutingTable>,
     ring_update_lock: Mutex<()>,
@@ -84,7 +84,7 @@ pub(crate) struct Pool {
     pub(crate) long_poll_queue: AdmissionQueue,
     pub(crate) failover: Failover,
     pub(crate) clock: ClusterClock,
-    /// Held while one write asks for the cluster's time, so that the others need not.
+    /// Held while one write fetches the cluster's time, so that concurrent writes share the result.
     pub(crate) clock_sync_lock: tokio::sync::Mutex<()>,
     writers: Mutex<WriterPool>,
     next_rng_seed: AtomicU64,
@@ -92,14 +92,14 @@ pub(crate) struct Pool {
     pub(crate) runtime: IoRuntime,
     /// The tasks that take, renew and release locks.
     pub(crate) lock_tasks: TaskTracker,
-    /// Cancelled before `stop`, while locks can still be released.
+    /// Signals the start of shutdown. It fires before `stop`, while locks can still be released.
     pub(crate) closing: CancellationToken,
     pub(crate) stop: CancellationToken,
     _stop_on_drop: DropGuard,
 }
 
 impl Pool {
-    /// Connects to the first node that answers, and gets the ring from it.
+    /// Connects to the first node that responds, and gets the ring from it.
     pub(crate) async fn connect(
         settings: ClientSettings,
         runtime: IoRuntime,
@@ -139,7 +139,7 @@ impl Pool {
             Err(_) => return Err(pool.connect_error()),
         }
         let maintenance = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
-        // A runtime that ends drops this task, which closes the client.
+        // If the runtime shuts down, it drops this task and the guard, which closes the client.
         let open = pool.stop.clone().drop_guard();
         pool.tracker.spawn(async move {
             maintenance.await;
@@ -159,13 +159,13 @@ impl Pool {
                 }
                 match self.fetch_ring(&connection).await {
                     Ok(ring) => break (connection, ring),
-                    // This seed may not have been admitted yet, while the others can serve.
+                    // This seed node may not have joined the cluster yet, so try the other seeds.
                     Err(why) => rejection = Some(ConnectError::Ring(why)),
                 }
                 seeds.remove(position);
                 continue;
             }
-            // Only slowness is worth waiting for. The caller's timeout ends this loop.
+            // Retry only if a seed timed out, since it may just be slow. The caller's timeout ends this loop.
             let mut errors = seeds.iter().filter_map(|link| link.last_error());
             let is_slow = errors.any(|error| error.cause == DialCause::TimedOut);
             if !is_slow || self.permanent_error().is_some() {
@@ -181,8 +181,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Fails if a seed is in another site than the first one that answered. The client's site would then
-    /// depend on which node is faster. A seed that the ring does not list by its address is asked.
+    /// Fails if the seed nodes are in different sites, because the client's site would then depend on which
+    /// responds first. If the ring does not list a seed's address, connects to the seed to learn its site.
     async fn check_seed_sites(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
         let mixed = |seed: &NodeLink| {
             ConnectError::Site(format!(
@@ -281,8 +281,8 @@ impl Pool {
             })
     }
 
-    /// The open connection to a node, or a new one, for a caller on any runtime. Waits at most
-    /// [`FAILOVER_AFTER`]. A slower attempt continues in the background, for the caller's next try.
+    /// Returns the open connection to a node, or connects. Callable from any runtime. Waits at most
+    /// [`FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use it.
     pub(crate) async fn connection_to(
         self: &Arc<Self>,
         link: Arc<NodeLink>,
@@ -317,7 +317,7 @@ impl Pool {
         }
     }
 
-    /// Makes one connection attempt. Must run on the client's own runtime, with the link's lock held.
+    /// Makes one connection attempt. Must run on the client's own runtime, with `link.dial_lock` held.
     async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
         let epoch = self.epoch();
         let open = handshake::open(&self.endpoint, &self.credentials, link, epoch);
@@ -369,7 +369,7 @@ impl Pool {
         }
     }
 
-    /// Makes requests prefer other nodes, until there is a connection to this one.
+    /// Records a failed connection attempt, so that routing avoids the node until it is connected again.
     fn mark_down(self: &Arc<Self>, link: &NodeLink, error: DialError) {
         tracing::debug!(node = link.label(), %error, "cannot connect");
         link.on_dial_failed(error, Instant::now(), self.rng_seed());
@@ -399,7 +399,7 @@ impl Pool {
         chosen.cloned()
     }
 
-    /// Routes further requests for a bucket to this many replicas.
+    /// Records a bucket's replica count, so that later requests are spread over all its replicas.
     pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
         if let Some(table) = self.routing_table.load().as_ref() {
             table.set_replicas(bucket, count);
@@ -475,7 +475,7 @@ impl Pool {
         }
     }
 
-    /// Reuses a connection to a seed address as the connection to the ring member that answered there.
+    /// Reuses the connection to a seed address for the ring member that runs at that address.
     fn reuse_seed_connection(&self, connection: Arc<NodeConnection>) {
         let table = self.routing_table.load();
         if let Some(link) = table
@@ -507,29 +507,28 @@ impl Pool {
         all.cloned().collect()
     }
 
-    /// Closes all connections, and waits until the nodes have been told.
+    /// Closes all connections, and waits until the close frames have been sent.
     pub(crate) async fn close(&self) {
         self.closing.cancel();
         self.lock_tasks.close();
-        // A lock that cannot be released ends with its lease.
+        // A lock that is not released in time expires with its lease.
         let _ = timeout(CLOSE_TIMEOUT, self.lock_tasks.wait()).await;
         self.stop.cancel();
         // Close the endpoint before waiting for the tasks, so that unfinished connection attempts end too.
         self.endpoint.close(close::SHUTDOWN.into(), b"");
         self.tracker.close();
-        // The tasks of a connection end when it sends its close frame, so the nodes have been told
-        // now. Do not wait for the endpoint: it would stay for three more round trips, at least 80
-        // ms, only to answer late packets. A node that misses the close frame notices at its idle
-        // timeout.
+        // A connection's tasks end once it has sent its close frame. Do not also wait for the endpoint, which
+        // lingers for three round trips (at least 80 ms) only to respond to late packets. A node that misses
+        // the close frame notices at its idle timeout.
         self.tracker.wait().await;
     }
 
-    /// A new operation id that has no writer, so that its holder may use it at any time.
+    /// Returns a new operation id outside the [`WriterPool`], so that the caller may use it at any time.
     pub(crate) fn op_id(&self) -> OpId {
         OpId::from_parts(self.clock.time_ms(Instant::now()), random())
     }
 
-    /// Takes an idle writer, and returns the id of its next write.
+    /// Allocates the operation id of a new write from the [`WriterPool`].
     pub(crate) fn begin_write(&self) -> OpId {
         let date_ms = self.clock.time_ms(Instant::now());
         let id = self
@@ -555,7 +554,7 @@ impl Drop for Pool {
                 connection.close(close::SHUTDOWN);
             }
         }
-        // The thread must live until it has told the nodes.
+        // Keep the I/O thread alive until the close frames have been sent.
         let runtime = self.runtime.clone();
         let endpoint = self.endpoint.clone();
         self.runtime.handle.spawn(async move {
@@ -590,12 +589,12 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
     }
 }
 
-/// The background task that closes silent connections and reconnects to nodes, until the client is dropped.
+/// Closes unresponsive connections and reconnects to nodes in the background, until the client is dropped.
 async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
     let mut ticks = interval(MAINTENANCE_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        // Biased: stop at once if the client is closed.
+        // Biased: stop immediately if the client is closed.
         tokio::select! {
             biased;
             () = stop.cancelled() => return,

@@ -30,8 +30,8 @@ pub struct Profile {
     pub cert: PathBuf,
     /// The client's private key.
     pub key: PathBuf,
-    /// The site whose nodes the client uses; it refuses all others. Without it, the client takes the site of
-    /// `nodes`, which must all be in one.
+    /// The only site whose nodes the client uses. Defaults to the site of `nodes`, which must then all be in
+    /// the same site.
     #[serde(default)]
     pub site: Option<String>,
 }
@@ -74,7 +74,7 @@ pub enum ProfileError {
 }
 
 impl Profile {
-    /// Makes a profile without a file, from the `HOST:DEFAULT_PORT` of some nodes and the paths of three PEM files.
+    /// Makes a profile without a file, from the `HOST:PORT` of some nodes and the paths of three PEM files.
     pub fn new(
         nodes: impl IntoIterator<Item = impl Into<String>>,
         ca: impl Into<PathBuf>,
@@ -94,7 +94,7 @@ impl Profile {
     ///
     /// # Errors
     ///
-    /// If the file cannot be read, is no profile, or names no nodes.
+    /// If the file cannot be read, is not a valid profile, or lists no nodes.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ProfileError> {
         let path = path.as_ref();
         let text = fs::read_to_string(path).map_err(|source| ProfileError::Read {

@@ -45,8 +45,8 @@ pub async fn get(mut get: Get) -> Result<GetReply> {
     }
 }
 
-/// Returns a client for writes that depend on these settings. They fail if the bucket is recreated or
-/// swapped. A client that already has a guard keeps it.
+/// Returns a client whose writes fail if this bucket is recreated or swapped, for writes that depend on its
+/// settings. A client that already has a write guard keeps it.
 #[must_use]
 pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     let mut client = client.clone();
@@ -56,7 +56,7 @@ pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     client
 }
 
-/// Returns a client for the writes of a bulk load. They fail if the load ends or gets another owner.
+/// Returns a client whose writes fail once this bulk load ends or another client takes it over.
 #[must_use]
 pub fn with_bulk_load_guard(client: &Client, bulk_load: &BulkLoad) -> Client {
     let mut client = client.clone();
@@ -79,8 +79,8 @@ pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply
     send_all(writes, usize::MAX, write).await
 }
 
-/// Sends puts as one [page](WriteBatchRequest) to a replica of the first key, and returns their outcomes in the
-/// same order. Each put needs an operation id. A page that may have been applied is not sent again.
+/// Sends puts as one [batch](WriteBatchRequest) to a replica of the first key, and returns their outcomes in
+/// order. Each put needs an operation id. A batch that may have been applied is not retried.
 pub async fn write_batch(
     client: &Client,
     bucket: &str,
@@ -116,7 +116,7 @@ pub async fn keys_page(keys: &Keys) -> Result<KeysReply> {
     keys.page_raw().await
 }
 
-/// Makes a listing end with the keys of this token.
+/// Ends a key listing at this token, inclusive.
 pub const fn with_last_token(mut keys: Keys, last_token: u64) -> Keys {
     keys.request.last_token = Some(last_token);
     keys
@@ -128,7 +128,7 @@ pub const fn with_values(mut keys: Keys) -> Keys {
     keys
 }
 
-/// Marks a listing as [`background`] work.
+/// Marks a listing as background work, like [`background_get`].
 pub const fn background_listing(mut keys: Keys) -> Keys {
     keys.request.background = true;
     keys
@@ -160,12 +160,12 @@ pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result
     Ok(reply)
 }
 
-/// Sends a request about ring changes. It must not be `Plan`, which has another type of answer.
+/// Sends a request about ring changes. It must not be `Plan`, which has another type of response.
 pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
     client.admin().change_ring(request).await
 }
 
-/// Returns until when a lock is certainly held. The channel closes when the lock is lost.
+/// Returns a channel with the time until which the lock is safely held. It closes when the lock is lost.
 #[must_use]
 pub fn lock_deadline(lock: &LockGuard) -> watch::Receiver<Instant> {
     lock.held_until.clone()
@@ -192,14 +192,14 @@ pub const fn with_fresh_op_id<Kind>(mut write: Write<Kind>, id: OpId) -> Write<K
 }
 
 /// Backdates a write to `at_ms`, in Unix milliseconds. In a last-write-wins bucket it replaces what
-/// its context covers, but loses to every later write. Other buckets may refuse it.
+/// its context covers, but loses to every later write. Other buckets may reject it.
 pub const fn backdated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
     write.request.issued_ms = at_ms;
     write
 }
 
-/// Makes the put of a document write all its fields, and replace only what its context has seen. Without a
-/// context, its values are concurrent with all that the document has.
+/// Makes a document put write all its fields, but replace only the versions that its context covers. Without
+/// a context, the new values are concurrent with all existing ones.
 pub const fn blind<Kind>(mut write: Write<Kind>) -> Write<Kind> {
     write.request.blind = true;
     write

@@ -1,4 +1,4 @@
-//! Decides whether and when to retry. Pure: random numbers come from a seed.
+//! Retry policy, exponential backoff and the retry budget. Deterministic for a given seed.
 //!
 //! Each pause is random, between zero and a limit that doubles (full jitter, which spreads many
 //! clients best). Retries also need a budget that only successes refill, so that clients do not
@@ -16,7 +16,7 @@ use quorate_wire::ErrorCode;
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Growing pauses between retries, with jitter.
+/// Exponential backoff with full jitter.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     rng: Pcg32,

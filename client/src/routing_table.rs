@@ -31,8 +31,8 @@ pub(crate) struct RoutingTable {
     ring: Ring,
     site: String,
     links: BTreeMap<NodeId, Arc<NodeLink>>,
-    /// The replica counts that reads have reported under this ring, by bucket. Other buckets are assumed to
-    /// have the usual number. If they have fewer, a node that is not a replica forwards the request.
+    /// Each bucket's replica count, as reported by reads under this ring. Other buckets are assumed to have
+    /// the default count. If they have fewer replicas, a node that is not a replica forwards the request.
     replica_counts: ArcSwap<BTreeMap<String, u8>>,
 }
 
@@ -76,7 +76,7 @@ impl RoutingTable {
         }
     }
 
-    /// Leaves only the seeds to choose from.
+    /// Removes all ring members from routing, so that requests go only to the profile's seed addresses.
     pub(crate) fn clear_links(&mut self) {
         self.links.clear();
     }
@@ -144,7 +144,7 @@ impl RoutingTable {
             }
         }
         // Seeds (the addresses in the profile) lead to ring members too, so use them only if no
-        // member can be reached. Skip a seed whose address has already answered this request.
+        // member can be reached. Skip a seed if this request has already reached its address.
         let was_tried = |seed: &Arc<NodeLink>| {
             let mut tried = tried.iter();
             tried.any(|tried| tried.address == seed.address && tried.connection().is_some())
@@ -184,7 +184,7 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Returns the best candidate collected so far, if it is a healthy replica that no other node can beat.
+    /// Returns the best candidate so far if it is a healthy replica, since no other node can rank higher.
     fn healthy_replica(&self, preference: Preference, random: u64) -> Option<&'a Arc<NodeLink>> {
         let best = pick(&self.candidates, preference, random)?;
         is_healthy_replica(&self.candidates, best).then(|| self.links[best])

@@ -1,7 +1,7 @@
-//! Sessions: reads that never go back to older versions, even if some replicas are behind.
+//! Sessions, which guarantee read-your-writes and monotonic reads even if some replicas are stale.
 //!
 //! A session remembers the context of everything it has read and written, and sends it with each
-//! read. Only nodes can decode a context. The coordinator compares it with the answers of the
+//! read. Only nodes can decode a context. The coordinator compares it with the responses of the
 //! replicas. If they lack a version, it asks all other replicas, and if none has it, the read
 //! fails. So a session never reads anything older than it has seen, for any r and w.
 
@@ -137,7 +137,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// If the text is not that of a session. This session is then unchanged.
+    /// If the text is not a valid session token. This session is then unchanged.
     pub fn take_in(&self, text: &str) -> Result<(), TextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text);
         let bytes = bytes.map_err(|_| TextError::Session)?;
@@ -220,14 +220,14 @@ impl SessionWrite {
         }
     }
 
-    /// Forgets the key if a node has refused the session's own context: the bucket has other contents now.
+    /// Forgets the key if a node rejected the session's context, which belongs to an old bucket generation.
     pub(crate) fn forget_rejected_context(&self, rejected: Option<&Context>) {
         if rejected == self.context.as_ref() {
             self.session.forget_record(&self.key);
         }
     }
 
-    /// Keeps later writes from using the key's present contexts. A delete with one would miss a patch.
+    /// Stops later writes from using the key's cached contexts, which do not cover the patch just written.
     pub(crate) fn mark_all_unread(&self) {
         for observed in self.session.observed_contexts(&self.key) {
             self.session

@@ -1,4 +1,4 @@
-//! The values of a key, and the error for several of them.
+//! A key's concurrent values (siblings), and the error for a caller that expects a single value.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,16 +24,16 @@ pub struct Sibling {
     pub written_at: SystemTime,
     /// When the value expires, by the cluster's time; `None` if it does not.
     pub expires_at: Option<SystemTime>,
-    /// The id of the write. Zero for a document, which many writes have made.
+    /// The operation id of the write. Zero for a document, which is merged from many writes.
     pub op_id: OpId,
-    /// Of a document: the concurrent values of its fields that `value` does not show.
+    /// In document buckets: the field values that lost to concurrent writes, and are not in `value`.
     pub conflicts: Conflicts,
     /// The number of conflicting fields that `conflicts` omits, because their pointers exceed 256 KiB.
     pub omitted_conflicts: u32,
 }
 
 impl Sibling {
-    /// Converts a version from a node's answer to a sibling; `None` for a tombstone.
+    /// Converts a version from a node's response to a sibling; `None` for a tombstone.
     pub(crate) fn from_version(version: Version) -> Option<Self> {
         let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         (!version.tombstone).then(|| Self {

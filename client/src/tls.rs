@@ -79,7 +79,7 @@ pub enum TlsError {
         /// The error from reading the file.
         source: std::io::Error,
     },
-    /// A file does not contain what it should.
+    /// A file does not contain the expected PEM data.
     #[error("{} does not hold {expected} in PEM: {source}", path.display())]
     Pem {
         /// The file.
@@ -182,7 +182,7 @@ impl Credentials {
         };
         let mut trusted_issuers = Vec::new();
         for ca in cas {
-            // A CA signs its own certificate.
+            // A CA certificate is self-signed, so its issuer is the CA's own name.
             trusted_issuers.push(Identity::issuer(&ca)?);
             expiry.ca = expiry.ca.max(Identity::expiry(&ca)?);
             roots.add(ca)?;
@@ -356,9 +356,9 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         })
 }
 
-/// Whether a file with this mode and this owner may hold a secret. Nobody but the owner may have access.
-/// The exception is a read-only file of root, which its group may read: so Kubernetes hands a Secret to a
-/// process that is not root, and only root can have chosen that group.
+/// Whether a file with this mode and owner is private enough for a secret: only the owner may have access. A
+/// read-only file owned by root may also be group-readable, because Kubernetes mounts Secrets that way for
+/// non-root processes, and only root can have chosen the group.
 #[must_use]
 pub const fn has_private_permissions(mode: u32, owner: u32) -> bool {
     let permissions = mode & 0o777;

@@ -1,4 +1,4 @@
-//! QUIC for all programs of Quorate: settings, sockets, keys, and how a host is dialled.
+//! The QUIC transport that clients and nodes share: settings, sockets, endpoint keys and connecting.
 
 mod connect;
 mod dns;
@@ -35,12 +35,12 @@ pub mod close {
     pub const HELLO: u32 = 3;
     /// The peer sent invalid data, or a frame that is not allowed here.
     pub const PROTOCOL: u32 = 4;
-    /// A newer connection will replace this one, for example because this one has been silent for too long.
+    /// A new connection will replace this one, for example because the peer has stopped responding.
     pub const REPLACED: u32 = 5;
     /// The certificate is revoked or has expired. The reason says which.
     pub const ACCESS_ENDED: u32 = 6;
-    /// The connecting node was removed from the ring. A request to join gets it the configuration.
+    /// The connecting node was removed from the ring. It can fetch the configuration with a join request.
     pub const REMOVED: u32 = 7;
-    /// Another process already runs as the connecting node. The reason says where.
+    /// Another process already uses the connecting node's identity. The close reason says where it runs.
     pub const DUPLICATE: u32 = 8;
 }

@@ -1,4 +1,4 @@
-//! The client against simulated nodes, whose behaviour each test defines.
+//! Tests the client against mock nodes, whose behaviour each test defines.
 
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
@@ -105,7 +105,7 @@ async fn client_learns_cluster_time_from_ring_response() {
 async fn concurrent_callers_share_one_connection_per_node() {
     let store = MockStore::default();
     let count = AtomicUsize::new(0);
-    // The answers arrive in another order than the requests.
+    // Delay every third response, so that responses arrive out of order.
     let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
@@ -482,7 +482,7 @@ async fn connect_fails_fast_on_closed_ports() {
         .connect()
         .await
     else {
-        panic!("nobody is there");
+        panic!("expected all nodes to be unreachable");
     };
     assert!(tried.iter().all(|why| why.contains("refused")), "{tried:?}");
 }

@@ -1,4 +1,4 @@
-//! Tests which certificates may connect to which.
+//! Tests which combinations of certificates pass the mutual TLS handshake.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -113,7 +113,7 @@ async fn connect_any_skips_unreachable_addresses() {
         let connection = server.accept().await.unwrap().await.unwrap();
         connection.closed().await;
     });
-    // One address that cannot be reached, and one that never answers.
+    // One address that cannot be reached, and one that never responds.
     let unresponsive = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let addresses = [
         "[::1]:1".parse().unwrap(),
@@ -164,7 +164,7 @@ async fn certificate_from_other_ca_is_rejected_by_both_sides() {
             .contains("invalid peer certificate")
     );
 
-    // The client trusts the node's certificate authority, so any refusal must come from the node.
+    // The client trusts the node's certificate authority, so any rejection must come from the node.
     let uri = foreign.identity().to_uri();
     let (certificate, key) = theirs.issue(&[uri], key_usages(Role::Admin), |_| {});
     let impostor = credentials_of(&ours, &certificate, &key);

@@ -7,10 +7,10 @@ use std::time::Duration;
 pub struct Config {
     /// The time between two probes. Each probe pings one member.
     pub probe_interval: Duration,
-    /// How long a direct ping may go unanswered before other members are asked to ping. Must be
+    /// How long to wait for the ack of a direct ping before probing indirectly through other members. Must be
     /// shorter than `probe_interval`.
     pub probe_timeout: Duration,
-    /// Number of other members (helpers) that are asked to ping a member that did not answer.
+    /// The number of other members (helpers) that are asked to ping an unresponsive member.
     pub indirect_probes: usize,
     /// How long a suspect has to refute the suspicion, in clusters of up to ten members. In larger
     /// clusters, the time grows with the logarithm of their size.
@@ -20,9 +20,9 @@ pub struct Config {
     /// The upper limit of this node's health score, which rises with signs that the node itself is
     /// slow. Intervals and timeouts are multiplied by the score plus one. Zero disables this scaling.
     pub health_score_max: u32,
-    /// Time between two exchanges of a page of the membership table with another member.
+    /// The interval at which one range of the membership table is synchronized with another member.
     pub sync_interval: Duration,
-    /// A node has two neighbours on each of this many circles, and one more that changes. At least 1.
+    /// The number of hash rings that each give a node two neighbours to probe. At least 1.
     pub neighbour_rings: usize,
 }
 

@@ -1,16 +1,16 @@
 //! Gossip: decides which members are up, and spreads that decision (Dynamo, section 4.8). The protocol is
 //! SWIM (Das, Gupta and Motivala, 2002).
 //!
-//! In each interval one neighbour is pinged. If it does not answer, other neighbours are asked to ping
-//! it. If they get no answer either, and a second interval fails too, the member is suspected. A
-//! suspect that does not refute in time is declared down.
+//! In each interval, a node pings one neighbour. Without an ack, it asks other neighbours to ping that
+//! member. If two consecutive probes fail, the member becomes a suspect. A suspect that does not refute the
+//! suspicion in time is declared down.
 //!
-//! Updates are piggybacked on these messages, each a limited number of times. Members also exchange pages of
-//! their membership tables (one row per member), to recover lost updates. A member that is down is still
-//! pinged sometimes. The ping tells it that it is considered down, so that it can refute and return.
+//! Updates are piggybacked on these messages, each a limited number of times. To recover lost updates,
+//! members also exchange ranges of their membership tables (one row per member). Members that are down are
+//! still pinged occasionally, so that they learn of their state and can refute it.
 //!
-//! Not decided here: who is a member, and what *down* means for requests. A node routes requests by its own
-//! heartbeats, and relies on gossip for the peers that it does not watch.
+//! The caller supplies the member list and decides how *down* affects requests. A node routes requests by its
+//! own heartbeats, and relies on gossip for the peers that it does not monitor directly.
 
 mod broadcasts;
 mod dissemination;
@@ -36,20 +36,20 @@ use crate::{
     time::Instant,
 };
 
-/// Membership as one node sees it.
+/// One node's SWIM failure detector, including its view of every member's state.
 #[derive(Debug)]
 pub struct Gossip {
     config: Config,
     me: MemberUpdate,
     members: BTreeMap<NodeId, MemberEntry>,
-    /// The members in these states. With them, an idle node never has to scan `members`.
+    /// `suspects` and `down` index `members` by state, so that an idle node never has to scan it.
     suspects: BTreeSet<NodeId>,
     down: BTreeSet<NodeId>,
     /// The members of other sites.
     remote_site_members: BTreeSet<NodeId>,
-    /// Unused while the cluster is so small that all members are neighbours.
+    /// The members that this node probes. Unused in small clusters, where it probes all members.
     neighbours: BTreeSet<NodeId>,
-    /// True if the members that are not down have changed since `neighbours` was chosen.
+    /// True if the set of live members has changed since `neighbours` was computed.
     are_neighbours_stale: bool,
     rotating_neighbour: NodeId,
     probe_order: VecDeque<NodeId>,
@@ -59,20 +59,19 @@ pub struct Gossip {
     next_probe: Instant,
     health: LocalHealth,
     next_sync: Instant,
-    /// The membership table is sent to peers page by page. This is the first member of the next page.
+    /// The first member of the next range of the membership table to send to a peer.
     sync_cursor: NodeId,
-    /// True if the peer answered the last page of the membership table that this node sent.
+    /// True if the peer responded to the last range of the membership table that this node sent.
     is_sync_acked: bool,
     probe_round: u32,
     sequence: u64,
     outputs: VecDeque<Output>,
     rng: Pcg64Mcg,
-    /// A separate random generator for the exchange of membership pages, so that it does not change
-    /// the order of probes.
+    /// A separate generator for membership table syncs, so that they do not affect the probe order.
     sync_rng: Pcg64Mcg,
 }
 
-/// Probe intervals to wait before the next membership page is sent, if the last got no answer.
+/// The number of probe intervals until the next membership table sync, if the last one got no response.
 const SYNC_RETRY_PROBES: u32 = 2;
 
 impl Gossip {
@@ -196,7 +195,7 @@ impl Gossip {
         }
     }
 
-    /// Names the members of other sites. They help with a probe only if no other member can.
+    /// Sets which members are in other sites. Indirect probes use them only if no local helper is up.
     pub fn set_remote_site_members(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         let remote_site_members = nodes.into_iter().collect();
         self.are_neighbours_stale |= self.remote_site_members != remote_site_members;
@@ -253,8 +252,8 @@ impl Gossip {
         self.health.score()
     }
 
-    /// The network round-trip time to a member; zero if unknown. A member of another site that is no
-    /// neighbour may never have been pinged, and then counts as far away as the farthest.
+    /// Returns the round-trip time to a member, or zero if unknown. For an unmeasured member of another site
+    /// that is not a neighbour, returns the longest known round-trip time as an estimate.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
         let row = self.members.get(&node);
@@ -277,7 +276,7 @@ impl Gossip {
         round_trips.max().unwrap_or_default()
     }
 
-    /// Records that a peer has sent something, and so is alive.
+    /// Records that a message has arrived from a peer, which proves that the peer is alive.
     pub fn mark_alive(&mut self, now: Instant, node: NodeId) {
         let Some(row) = self.members.get_mut(&node) else {
             return;
@@ -359,7 +358,7 @@ struct MemberEntry {
     last_message_at: Instant,
     /// The deadline after which this node declares the member down, if it is still suspected.
     suspicion_deadline: Instant,
-    /// True if this member did not answer its last probe. A second miss in a row makes it a suspect.
+    /// True if the last probe of this member timed out. A second miss in a row makes it a suspect.
     missed_last_probe: bool,
     /// Identifies the process that sent the member's last message: its data directory id and boot counter.
     /// After a restart this differs from `update`, until the member has raised its incarnation number.
@@ -404,7 +403,7 @@ struct Probe {
 struct RelayedPing {
     requester: NodeId,
     requester_sequence: u64,
-    /// When to tell the asking member that the target has not answered (a nack); `None` once that is sent.
+    /// When to send a nack to the requester if the target has not responded; `None` once it is sent.
     nack_at: Option<Instant>,
     expires_at: Instant,
 }

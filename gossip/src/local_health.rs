@@ -1,8 +1,8 @@
 //! The health of this process itself (Lifeguard: Dadgar, Phillips, Currey 2018, section 4.1).
 //!
-//! A process that gets no answers should suspect itself first. Each sign of a local problem raises
-//! a score, and each answered probe lowers it. All timeouts grow with the score, so a slow, starved
-//! or isolated process accuses few other members, and does so late.
+//! Missing acks may mean that this process is the faulty one. Each sign of a local problem raises a score,
+//! and each successful probe lowers it. All timeouts grow with the score, so a slow, starved or isolated
+//! process raises fewer false suspicions.
 
 use std::time::Duration;
 

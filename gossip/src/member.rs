@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 /// The state of a member. Ordered: at equal incarnations the greater one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
-    /// The member answers, or no probe has failed yet.
+    /// The member responds to probes, or no probe has failed yet.
     Up = 1,
-    /// The member did not answer probes, but may still refute the suspicion.
+    /// The member has missed probes, but may still refute the suspicion.
     Suspect = 2,
     /// The member did not refute the suspicion in time. This changes routing, never ring ownership.
     Down = 3,
@@ -34,7 +34,7 @@ pub struct MemberUpdate {
     pub state: MemberState,
 }
 
-/// An [`MemberUpdate`] on the wire. It has no field names, so that a full probe fits into one datagram.
+/// The wire form of a [`MemberUpdate`]. It omits field names, so that a full probe fits in one datagram.
 #[derive(Serialize, Deserialize)]
 struct UpdateRow(NodeId, NodeUuid, u64, u64, MemberState);
 

@@ -1,17 +1,17 @@
 //! Messages between failure detectors.
 //!
-//! Probes and answers fit into a datagram. A page of the membership table has a limited size, but may
-//! be too large for a datagram, so the transport must send it another way. Every message may be lost,
-//! duplicated, delayed or reordered.
+//! Probes and their responses fit in a datagram. A membership table sync is bounded, but may be too large for
+//! a datagram, so the transport must send it another way. Every message may be lost, duplicated, delayed or
+//! reordered.
 
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::member::MemberUpdate;
 
-/// The maximum number of membership updates piggybacked on a probe or its answer.
+/// The maximum number of membership updates piggybacked on a probe or its response.
 pub const UPDATES_MAX: usize = 16;
-/// Most rows (one per member) in a page of the membership table.
+/// The maximum number of rows (one per member) in a membership table sync.
 pub const SYNC_UPDATES_MAX: usize = 64;
 
 /// A gossip message. Each contains the sender's update about itself, which shows that it is alive.
@@ -28,9 +28,9 @@ pub struct Message {
 /// The kinds of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageKind {
-    /// Asks for an ack with this number.
+    /// Requests an ack with this sequence number.
     Ping(u64),
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack(u64),
     /// Asks the receiver to ping another member, and to forward its ack.
     PingRequest {
@@ -39,22 +39,22 @@ pub enum MessageKind {
         /// The member to ping.
         target: NodeId,
     },
-    /// The answer to `PingRequest` if the target sent no ack. It shows the asking node that its own
-    /// network works.
+    /// The response to `PingRequest` if the target sent no ack. It proves that the requester's own network
+    /// works.
     Nack(u64),
-    /// A page of the sender's membership table, from member `first` to `last`; asks for newer rows.
+    /// A range of the sender's membership table, from member `first` to `last`; requests newer rows.
     Push {
-        /// The first member of the page.
+        /// The first member of the range.
         first: NodeId,
-        /// The last member of the page.
+        /// The last member of the range, inclusive.
         last: NodeId,
     },
-    /// The answer to a push: the rows in which the answering node has newer information.
+    /// The response to `Push`: the rows for which the responding node has newer information.
     Pull,
 }
 
 impl MessageKind {
-    /// Most updates in a message of this kind; the receiver ignores the rest.
+    /// The maximum number of updates in a message of this kind; the receiver ignores the rest.
     #[must_use]
     pub const fn updates_max(&self) -> usize {
         match self {

@@ -1,7 +1,7 @@
-//! Measures how far away a member is: the time of a round trip in which nothing had to wait.
+//! Estimates the network round-trip time to a member, excluding queueing delays.
 //!
-//! A ping needs no disk, but it may wait for a busy process or a new connection. So the distance is
-//! the shortest of the last few round trips.
+//! A ping needs no disk access, but a busy process or a new connection can delay it. The estimate is
+//! therefore the minimum of the last few samples.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const SAMPLES: usize = 4;
 /// The recent round-trip times of pings to one member.
 #[derive(Debug)]
 pub(crate) struct RttEstimator {
-    /// The number of the last ping and when it was sent, until the member answers it.
+    /// The sequence number and send time of the last ping, until its ack arrives.
     pending_ping: Option<(u64, Instant)>,
     /// The last round-trip times, newest first.
     samples: [Option<Duration>; SAMPLES],
@@ -39,7 +39,7 @@ impl RttEstimator {
         }
     }
 
-    /// The shortest recent round-trip time; zero until the member has answered a ping.
+    /// Returns the shortest recent round-trip time, or zero until the first ack arrives.
     pub(crate) fn round_trip(&self) -> Duration {
         let samples = self.samples.into_iter().flatten();
         samples.min().unwrap_or_default()

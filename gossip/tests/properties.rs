@@ -62,7 +62,6 @@ fn any_kind() -> impl Strategy<Value = MessageKind> {
     ]
 }
 
-/// An input of a detector.
 #[derive(Clone, Debug)]
 enum DetectorInput {
     Receive(u64, MessageKind, Vec<(u64, u64, MemberState)>),
@@ -148,8 +147,8 @@ proptest! {
     }
 }
 
-/// Delivers one detector's membership pages to the other, and drops all other messages. Returns the
-/// number of rows of the largest page.
+/// Delivers one detector's table sync messages to the other, and drops all other messages. Returns the number
+/// of rows in the largest sync message.
 fn deliver_sync_messages(now: Instant, one: &mut Gossip, other: &mut Gossip) -> Option<usize> {
     let mut largest = None;
     while let Some(output) = one.poll_output() {

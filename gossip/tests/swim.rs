@@ -18,7 +18,7 @@ struct Cluster {
     in_flight: BTreeMap<(Instant, u64), (usize, usize, Message)>,
     sent: u64,
     loss_rate: f64,
-    /// This many of the first nodes are in another site.
+    /// The nodes with an index below this number are in a remote site.
     remote_site_size: usize,
     rng: Pcg64Mcg,
 }
@@ -139,7 +139,7 @@ fn all_nodes_measure_round_trip_to_small_remote_site() {
     for node in cluster.nodes[3..].iter().flatten() {
         assert!((0..3).all(|at| node.round_trip(id(at)) >= 2 * SITE_DELAY));
     }
-    // The small site does not stay everybody's neighbour.
+    // Once the round trip is measured, most nodes stop probing the small site.
     cluster.run(Config::local().probe_interval * 40);
     let others = cluster.nodes[3..].iter().flatten();
     assert!(others.filter(|node| node.is_neighbour(id(0))).count() <= 9);
@@ -170,7 +170,7 @@ fn all_members_detect_crash_and_restart() {
         cluster.run(bound * 2);
         assert!(cluster.all_report_state(3, MemberState::Up), "seed {seed}");
         let row = cluster.nodes[0].as_ref().unwrap().member(id(3)).unwrap().0;
-        assert_eq!(row.boot, 2, "seed {seed}: the new process is known as such");
+        assert_eq!(row.boot, 2, "seed {seed}: the restart was detected");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses the command line, runs the command, and returns its exit code.
 //!
 //! Exit codes: 0 ok, 1 other failure, 2 usage, 3 not found, 4 outcome unknown, 5 nothing applied, 6
-//! conflict, 7 refused. Answers go to stdout, and so do errors in JSON.
+//! conflict, 7 access denied. Results go to stdout, as do errors in JSON format.
 //!
 //! The modules are layers. Each imports only from the modules that are listed before it.
 //!
@@ -17,7 +17,7 @@
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a command is a person's program: it reads clocks, starts processes and makes files"
+    reason = "the CLI is not simulated, so it may read clocks, start processes and create files"
 )]
 
 mod bulk;
@@ -77,7 +77,7 @@ pub fn main() -> u8 {
             print_failure(&output::bad_arguments(&error), OutputFormat::Json)
         }
         Err(error) => {
-            // Help and version go to stdout and are no error.
+            // clap also reports `--help` and `--version` as errors. These print to stdout and exit with 0.
             let _ = error.print();
             u8::try_from(error.exit_code()).unwrap_or(2)
         }

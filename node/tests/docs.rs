@@ -1,11 +1,11 @@
-//! Compares the chapters with the code: bytes, tokens, rings and metrics.
+//! Checks the manual against the code: wire bytes, tokens, ring encoding and metric names.
 
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
     clippy::disallowed_types,
     clippy::disallowed_methods,
-    reason = "a test that cannot go on fails, and one of texts reads files"
+    reason = "tests may panic, and documentation tests read files"
 )]
 
 use std::{
@@ -121,7 +121,7 @@ fn documented_frames_match_encoder_and_golden_bytes() {
             "kind {} is not golden",
             frame.kind
         );
-        // Messages between nodes share one kind. Their bodies begin with the variant's name.
+        // All peer messages have the same frame kind, so distinguish them by their leading variant name.
         let name = if frame.kind == kind::PEER_MESSAGE {
             2 + usize::from(frame.body[1] & 31)
         } else {
@@ -180,7 +180,7 @@ fn documented_ring_encoding_matches_code() {
     assert_eq!(documented.len(), 1);
     assert_eq!(hex(&documented[0]), hex(&ring.to_bytes()));
 
-    // Decode as the chapter says: the lists come last, two members each, as indices in order of id.
+    // Decode as documented: the preference lists come last, each as two indices into members sorted by id.
     let lists = &documented[0][documented[0].len() - 2 * 8 * 2..];
     let mut members: Vec<_> = (1..=3).map(member).collect();
     members.sort_by_key(|member| member.id);

@@ -1,7 +1,7 @@
-//! Applies staged changes to a ring: first those of its members, then those of placements and buckets.
+//! Applies staged changes to a ring: membership changes first, then placement and bucket changes.
 //!
-//! A bucket has the same placement id in the old and the new ring; only the rule behind the id changes. A
-//! bucket that parts from others therefore gets a new id, which the old ring learns too.
+//! A bucket has the same placement id in the old and the new ring; only the id's replica counts differ. If a
+//! changed bucket shares its id with unchanged buckets, it gets a new id, which is added to both rings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,16 +57,16 @@ impl BucketPlacements {
     }
 }
 
-/// A cluster with one bucket.
+/// Describes a cluster whose only bucket, `default`, has this placement.
 impl From<Placement> for BucketPlacements {
     fn from(placement: Placement) -> Self {
         Self([("default".to_owned(), placement)].into())
     }
 }
 
-/// What follows from the staged changes.
+/// The rings and bucket placements that result from the staged changes.
 pub(crate) struct AppliedChanges {
-    /// The ring in force, with a rule for each new id of a bucket.
+    /// The current ring, extended with a rule for each newly allocated placement id.
     pub(crate) old: Ring,
     pub(crate) ring: Ring,
     pub(crate) dead: Vec<NodeId>,
@@ -91,7 +91,7 @@ impl AppliedChanges {
                 applied.define_placement(name, counts)?;
             }
         }
-        // The buckets that go the same way, by their present id and the text of their new rule.
+        // Group the buckets by current placement id and new rule, so that each group can share one id.
         let mut groups: BTreeMap<(Placement, String), (PlacementRule, Vec<&String>)> =
             BTreeMap::new();
         for change in staged.changes() {
@@ -197,7 +197,7 @@ impl AppliedChanges {
         Ok(rule)
     }
 
-    /// Gives the buckets `names`, which have the id `from`, a new rule.
+    /// Moves the buckets `names` from the placement `from` to `rule`, allocating a new id if necessary.
     fn change_placement(
         &mut self,
         from: Placement,
@@ -223,7 +223,7 @@ impl AppliedChanges {
         };
         self.old.rules.insert(id, before);
         self.ring.rules.insert(id, rule);
-        // The name of the former placement stays known.
+        // Keep the previous named placement defined, so that operators can still refer to it.
         if let Some(former_rule) = present.filter(|former_rule| {
             !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none()
         }) {
@@ -237,7 +237,7 @@ impl AppliedChanges {
         Ok(())
     }
 
-    /// Refuses to remove the last member of a site in which a bucket has replicas.
+    /// Fails if the changes remove the last member of a site in which a bucket has replicas.
     fn check_sites(&self) -> Result<(), PlanError> {
         for (bucket, placement) in &self.buckets.0 {
             let ring = if placement.plain().is_some() {
@@ -258,7 +258,7 @@ impl AppliedChanges {
         Ok(())
     }
 
-    /// Drops the sites that are gone, and the rules that neither a bucket nor a name needs.
+    /// Removes deleted sites from all placement rules, and drops unused rules unless they define a name.
     fn drop_unused_rules(&mut self) {
         let used = self.buckets.placements_in_use();
         let before = self.ring.clone();
@@ -340,7 +340,7 @@ fn apply_member_changes(
             }
         }
     }
-    // Refuse a member that is also declared dead. The ring change would not wait for its transfers,
+    // Reject a member that is also declared dead. The ring change would not wait for its transfers,
     // so it would serve reads without any data.
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));

@@ -1,15 +1,15 @@
 //! Assigns partitions to nodes: computes the preference lists.
 //!
-//! The first ring fills the preference lists position by position. Each position goes to the node
-//! with the least load for its weight, and zones that the list does not contain yet come first.
+//! The first ring fills the preference lists position by position. Each position goes to the *least loaded*
+//! node, which has the fewest replicas per unit of weight. Zones that the list lacks are preferred.
 //!
 //! A change of members moves as few replicas as possible. Replicas of a leaving node go to the
 //! least loaded nodes. A joining node takes its fair share from the most loaded ones. If zones have
 //! changed, lists are spread over them again.
 //!
-//! Load is counted for each prefix of the lists, since a bucket with n replicas uses the first n positions.
+//! Replicas are counted per list prefix, because a bucket with N replicas uses the first N positions.
 //!
-//! Not decided here: who the members are, and how data follows its partition.
+//! The caller supplies the members, and the node moves the data.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub(crate) type PreferenceLists = Vec<Vec<usize>>;
 
 struct ReplicaCounts<'a> {
     nodes: &'a [WeightedNode],
-    /// `held[k][node]`: the number of preference lists that have the node among their first k + 1 positions.
+    /// `by_prefix[k][node]` counts the preference lists with `node` in their first k + 1 positions.
     by_prefix: Vec<Vec<u64>>,
 }
 
@@ -61,8 +61,8 @@ impl<'a> ReplicaCounts<'a> {
         }
     }
 
-    /// Compares two nodes by the load per weight that each would have with one more replica at
-    /// `position` of a preference list.
+    /// Compares two nodes by the replicas per unit of weight that each would have after taking `position` in
+    /// one more preference list.
     fn compare_load(&self, position: usize, a: usize, b: usize) -> std::cmp::Ordering {
         let compare_prefix = |prefix: &Vec<u64>| {
             let one = (prefix[a] + 1) * self.nodes[b].weight;
@@ -122,7 +122,7 @@ pub(crate) fn reassign(
 ) -> PreferenceLists {
     let mut counts = ReplicaCounts::new(nodes, length);
     let mut lists = old;
-    // Count the load of the replicas that stay on their nodes.
+    // Count the replicas that stay on their nodes.
     for list in &mut lists {
         list.resize(length, None);
         for (position, node) in list.iter().enumerate() {

@@ -1,11 +1,11 @@
-//! Cluster configurations: what the members agree on in each epoch.
+//! The cluster configuration: the ring, buckets and access rules that the members agree on in each epoch.
 //!
-//! A configuration names the ring in force, or the two rings between which data is moving, and the
+//! A configuration holds the current ring, or the two rings between which data is moving, and the
 //! members that vote on the next epoch. It carries the hash of its predecessor, so that two
 //! different histories cannot be confused. Everything else about an epoch, such as which nodes
 //! serve reads and which tokens change owners, is a function of its configuration.
 //!
-//! Not decided here: how a configuration is chosen, and when the next one may follow.
+//! The consensus protocol that chooses each configuration is in `quorate-core`.
 
 use std::{collections::BTreeMap, io::Cursor};
 
@@ -20,18 +20,18 @@ use crate::{
 
 const MAGIC: &[u8; 4] = b"QDCR";
 const FORMAT: u16 = 4;
-/// The format at cluster version 1, which does not state the version.
+/// The encoding used at cluster version 1, which has no cluster version field.
 const FORMAT_V1: u16 = 3;
 /// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
 pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
-/// Maximum length of a configuration's encoded table of access in bytes.
+/// Maximum length of a configuration's encoded access rules in bytes.
 const ACCESS_BYTES_MAX: usize = 1 << 20;
-/// No cluster gets this far. An epoch is the upper half of other 64-bit numbers, which must not overflow.
+/// The highest valid epoch. Epochs form the upper half of other 64-bit numbers, which must not overflow.
 const EPOCH_MAX: u64 = 1 << 31;
 
-/// The step of a ring change.
+/// The phase of a ring change.
 #[derive(
     Clone,
     Copy,
@@ -80,33 +80,33 @@ impl std::fmt::Display for Phase {
 pub struct Voter {
     /// The member.
     pub node: NodeId,
-    /// The id of the member's data directory. [`NodeUuid::ANY`] until a configuration names the
-    /// directory; [`NodeUuid::NONE`] while the member is rebuilt.
+    /// The id of the member's data directory: [`NodeUuid::ANY`] until a directory is registered, and
+    /// [`NodeUuid::NONE`] while the member is being rebuilt.
     pub uuid: NodeUuid,
 }
 
-/// What one site has lost since the cluster began.
+/// A record of the data directories and placements that have been removed from one site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SiteHistory {
-    /// How many data directories have stopped serving reads: they were lost, have left, or were given up.
+    /// How many data directories no longer serve reads, because they were lost or their node was removed.
     pub retired_directories: u64,
-    /// The last epoch in which a placement stopped naming the site; zero if none has.
+    /// The last epoch in which the site was removed from a placement; zero if it never was.
     pub vacated_epoch: RingEpoch,
 }
 
 /// The configuration of a cluster during one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The number of this configuration's epoch.
+    /// The sequence number of this configuration.
     pub epoch: RingEpoch,
     /// Hash of the previous configuration; zero for the first.
     pub previous_hash: u128,
-    /// The step of a ring change.
+    /// The phase of the current ring change.
     pub phase: Phase,
-    /// Nodes refuse requests that were routed with an older epoch than this. It is the stable epoch
+    /// Nodes reject requests that were routed with an older epoch than this. It is the stable epoch
     /// from which the last ring change began, or the epoch that began the last rebuild of a member.
     pub base_epoch: RingEpoch,
-    /// The ring in force; during a change, the new ring.
+    /// The current ring; during a ring change, the new ring.
     pub ring: Ring,
     /// The old ring during a change; in a stable configuration the previous ring, if any.
     pub old_ring: Option<Ring>,
@@ -118,28 +118,28 @@ pub struct ClusterConfig {
     pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
-    /// The nodes that were ever declared dead and have not entered the ring again, oldest first. Members
-    /// shut them out. Only the last [`MEMBERS_MAX`] are kept.
+    /// The nodes that were declared dead and have not rejoined, oldest first. Members reject these nodes.
+    /// Only the last [`MEMBERS_MAX`] are kept.
     pub removed: Vec<NodeId>,
-    /// What each site has lost so far. The consumers of feeds need that, because it may happen while they
-    /// are away.
+    /// The removals in each site so far. Change feeds use them to detect removals that happened while a
+    /// consumer was disconnected.
     pub history: BTreeMap<String, SiteHistory>,
-    /// A description for people: what was agreed, and who forced it, if anybody did.
+    /// A human-readable description of the change, including who forced it, if it was forced.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
     pub buckets: Vec<u8>,
     /// The grants and revocations, encoded by the node; empty until their first change.
     pub access: Vec<u8>,
-    /// The formats that nodes may use. It never decreases.
+    /// The cluster version, which determines the wire and disk formats in use. It never decreases.
     pub version: ClusterVersion,
 }
 
 impl ClusterConfig {
     /// Returns the first configuration of a cluster. No data directory is registered for its members yet.
     ///
-    /// A founder with an empty directory cannot tell whether its cluster is new or in the middle of an
-    /// upgrade. This configuration therefore has cluster version 1, in every release, because its successor
-    /// contains its hash. Only a new cluster has yet to choose that successor, which gets the newest version.
+    /// An initial member with an empty directory cannot tell whether its cluster is new or being upgraded.
+    /// Every release therefore uses cluster version 1 here, so that the hash in the second configuration
+    /// always matches. A new cluster switches to the newest version in its second configuration.
     #[must_use]
     pub fn initial(ring: Ring) -> Self {
         Self {
@@ -165,7 +165,7 @@ impl ClusterConfig {
     ///
     /// # Errors
     ///
-    /// If it is too old, unless this is the [founding](Self::initial) configuration.
+    /// If it is too old, unless this is the [initial](Self::initial) configuration.
     pub fn check_version(&self) -> Result<(), NotFinalized> {
         if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
             return Err(NotFinalized);
@@ -209,7 +209,7 @@ impl ClusterConfig {
         self.record_departures(Self { voters, ..next })
     }
 
-    /// Returns the configuration that completes a ring change: only the new ring is in force.
+    /// Returns the configuration that completes a ring change, after which only the new ring is used.
     #[must_use]
     pub fn complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Stable, self.note.clone());
@@ -217,8 +217,8 @@ impl ClusterConfig {
         self.record_departures(Self { voters, ..next })
     }
 
-    /// Returns the configuration that aborts a ring change in phase `Moving`: the old ring stays in
-    /// force. `None` in any other phase.
+    /// Returns the configuration that aborts a ring change and reverts to the old ring. Returns `None` unless
+    /// the phase is `Moving`.
     #[must_use]
     pub fn abort_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
         let old = self
@@ -286,7 +286,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the next configuration, which has this encoded table of access. A ring change goes on.
+    /// Returns the next configuration, with new encoded access rules. A running ring change continues.
     #[must_use]
     pub fn with_access(&self, access: Vec<u8>) -> Self {
         Self {
@@ -295,7 +295,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the next configuration, which raises the cluster version. A ring change goes on.
+    /// Returns the next configuration, which raises the cluster version. A running ring change continues.
     #[must_use]
     pub fn with_version(&self, version: ClusterVersion) -> Self {
         Self {
@@ -332,8 +332,8 @@ impl ClusterConfig {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
 
-    /// Returns `next`, with the directories counted as retired that vote now and not there, and with
-    /// the removed nodes and the sites that a placement leaves recorded.
+    /// Updates `removed` and `history` in `next` with the differences from this configuration: newly dead
+    /// nodes, data directories that no longer vote, and sites that were removed from a placement.
     fn record_departures(&self, mut next: Self) -> Self {
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);
@@ -426,7 +426,7 @@ impl ClusterConfig {
         }
     }
 
-    /// True while a ring change runs that changes placements or sites.
+    /// True during a ring change that modifies placements or sites.
     #[must_use]
     pub fn is_changing_placements(&self) -> bool {
         let differs = |old: &Ring| !old.has_same_placements(&self.ring);
@@ -448,7 +448,7 @@ impl ClusterConfig {
         self.oldest_valid_epoch(token) <= epoch
     }
 
-    /// Returns the oldest ring epoch with which a request for this token may have been routed, and still run.
+    /// Returns the oldest ring epoch that is still accepted in a request for this token.
     #[must_use]
     pub fn oldest_valid_epoch(&self, token: Token) -> RingEpoch {
         if self.changes_owners(token) {
@@ -502,7 +502,7 @@ impl ClusterConfig {
             .expect("reading from memory cannot fail")
     }
 
-    /// The canonical bytes of this configuration, for disk, wire and hash.
+    /// Encodes this configuration in the canonical form that is stored, sent and hashed.
     ///
     /// # Panics
     ///
@@ -553,7 +553,7 @@ impl ClusterConfig {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged or of another format.
+    /// If the bytes are corrupt or of another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {

@@ -14,7 +14,7 @@ use std::fmt;
 pub struct ClusterVersion(u16);
 
 impl ClusterVersion {
-    /// The formats of release 0.3, and the version of every founding configuration.
+    /// The formats of release 0.3, and the version of every cluster's initial configuration.
     pub const V1: Self = Self(1);
     /// The formats of release 0.4.
     pub const V2: Self = Self(2);

@@ -1,7 +1,7 @@
-//! The canonical bytes of a ring, for disk, wire and hash.
+//! The canonical encoding of a ring, which is stored, sent and hashed.
 //!
-//! Magic, format, then fixed-width little-endian numbers and length-prefixed text. The decoder
-//! checks every count against its limit and against the remaining bytes; it never panics.
+//! A magic number and a format version precede fixed-width little-endian numbers and length-prefixed text.
+//! The decoder checks every count against its limit and the remaining bytes, and never panics.
 
 use std::{collections::BTreeMap, io::Cursor};
 
@@ -21,7 +21,7 @@ const FORMAT_VERSION: u16 = 2;
 /// Why bytes cannot be decoded as a ring by this release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingDecodeError {
-    /// The bytes are damaged or cut off.
+    /// The bytes are corrupt or truncated.
     #[error("the data is not a valid ring")]
     Corrupt,
     /// The bytes have a format version that this release does not read.
@@ -64,7 +64,7 @@ impl Ring {
         }
         for node in self.tables.iter().flat_map(|table| &table.lists) {
             let at = self.members.binary_search_by_key(node, |member| member.id);
-            let at = at.expect("lists name members");
+            let at = at.expect("preference lists contain only members");
             out.extend(
                 u16::try_from(at)
                     .expect("at most a thousand members")
@@ -89,7 +89,7 @@ impl Ring {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged or of a newer format.
+    /// If the bytes are corrupt or of a newer format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {

@@ -1,16 +1,15 @@
-//! Identifiers: small, `Copy`, impossible to mix up.
+//! Newtypes that identify nodes, data directories and ring epochs.
 //!
-//! A *member* of the ring is identified by its name, which is bound to its certificate. [`NodeId`]
-//! is the short form of that name in messages and comparisons. A [`NodeUuid`] identifies a data
-//! directory instead: a wiped or cloned directory gets a new one, and the dots of versions contain
-//! it.
+//! A *member* of the ring is identified by its name, which is bound to its certificate. [`NodeId`] is a hash
+//! of that name, used in messages and comparisons. A [`NodeUuid`] identifies a data directory, and is part of
+//! every dot (version id). A wiped or cloned directory gets a new one.
 
 use std::{fmt, io::Cursor};
 
 use serde::{Deserialize, Serialize};
 
 /// A member's id: the first 64 bits of the murmur3 hash of its name, so that every node derives the
-/// same id. A ring refuses two names that collide.
+/// same id. A ring rejects two names that collide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(u64);
 
@@ -84,8 +83,8 @@ impl fmt::Debug for NodeUuid {
 
 impl fmt::Display for NodeUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Encode the hex digits by hand: `fmt` is slow for 128-bit numbers, and every version in an
-        // answer contains such an id.
+        // Encode the hex digits by hand: `fmt` is slow for 128-bit numbers, and every version in a response
+        // contains a directory id.
         let mut text = [0; 32];
         for (pair, byte) in text.chunks_exact_mut(2).zip(self.0.to_be_bytes()) {
             pair[0] = HEX[usize::from(byte >> 4)];

@@ -8,8 +8,8 @@
 //!
 //! # Example
 //!
-//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assignment.rs` builds the
-//! preference lists.
+//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assignment.rs` builds
+//! the preference lists.
 //!
 //! ```
 //! use quorate_ring::{Member, Partitions, Placement, Ring, Token};
@@ -19,7 +19,7 @@
 //!     .collect::<Result<Vec<_>, _>>()?;
 //! let partitions = Partitions::new(256).expect("a power of two");
 //! let (seed, replicas) = (7, 3);
-//! let ring = Ring::founding(members, partitions, seed, replicas)?;
+//! let ring = Ring::initial(members, partitions, seed, replicas)?;
 //!
 //! // Three nodes own the key, and the other two are its fallbacks.
 //! let token = Token::of(seed, "carts", b"anna");

@@ -1,8 +1,8 @@
-//! Members of the ring, as operators describe them.
+//! A ring member's name, address, site, zone and weight, and their validation.
 
 use crate::ids::NodeId;
 
-/// The site of a member for which none is set.
+/// The default site name.
 pub const MAIN_SITE: &str = "main";
 /// Longest name of a node, zone, site or placement in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -20,7 +20,7 @@ pub struct Member {
     pub name: String,
     /// The address that the member listens on, as host:port.
     pub address: String,
-    /// The member's data centre. Quorums count within a site. A member never changes it.
+    /// The member's data centre, which never changes. Quorums are counted per site.
     pub site: String,
     /// The member's failure domain: nodes of one zone may fail together.
     pub zone: String,
@@ -72,11 +72,11 @@ impl Member {
         })
     }
 
-    /// Returns this member in another site.
+    /// Sets the member's site.
     ///
     /// # Errors
     ///
-    /// If `site` is no name.
+    /// If `site` is not 1 to 64 ASCII letters, digits, `.`, `_` or `-`.
     pub fn in_site(mut self, site: &str) -> Result<Self, MemberError> {
         check_name(site)?;
         site.clone_into(&mut self.site);

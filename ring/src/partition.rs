@@ -4,9 +4,9 @@ use std::ops::RangeInclusive;
 
 use crate::token::Token;
 
-/// Fewest partitions of a ring.
+/// The minimum number of partitions in a ring.
 pub const PARTITIONS_MIN: u32 = 8;
-/// Most partitions of a ring.
+/// The maximum number of partitions in a ring.
 pub const PARTITIONS_MAX: u32 = 65_536;
 
 /// One range of the token space. Partitions are numbered from zero, in order of token.

@@ -1,4 +1,4 @@
-//! Placements: how many nodes of each site own the keys of a bucket.
+//! Placements: the number of replicas that a bucket has in each site.
 
 use std::{fmt, str::FromStr};
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::check_name;
 
-/// The placement that a cluster gets if it is founded with several sites.
+/// The name of the placement that is created when a cluster is bootstrapped with several sites.
 pub const DEFAULT_PLACEMENT: &str = "default";
-/// The most sites in one placement.
+/// The maximum number of sites in one placement.
 const SITES_MAX: usize = 16;
-/// The lowest id that names a [`PlacementRule`].
+/// The lowest placement id that refers to a [`PlacementRule`] instead of being a replication factor.
 const FIRST_RULE_ID: u8 = 128;
 
 /// The id of a placement. Buckets with the same id have the same owners, and share a Merkle tree.
 ///
-/// An id below 128 is a number of replicas in the ring's home site. A higher one names a
-/// [`PlacementRule`] of the ring, so a ring change can give it other counts.
+/// An id below 128 is a replication factor in the ring's [home site](crate::Ring::home_site). A higher id
+/// refers to a [`PlacementRule`] in the ring, whose replica counts a ring change can modify.
 ///
 /// Only a [`Ring`](crate::Ring) turns a placement into nodes. Other code compares placements, and
 /// stores or sends their one-byte [`id`](Self::id).
@@ -27,7 +27,7 @@ pub struct Placement(u8);
 impl Placement {
     /// The placement in which every node of every site's preference list is an owner.
     pub const ALL: Self = Self(u8::MAX);
-    /// The most replicas in one site.
+    /// The maximum number of replicas in one site.
     pub const REPLICAS_MAX: u8 = FIRST_RULE_ID - 1;
 
     /// Returns the placement with this number of replicas in the ring's home site.
@@ -40,7 +40,7 @@ impl Placement {
         })
     }
 
-    /// Returns the number of replicas in the home site. `None` if the ring has a rule for this placement.
+    /// Returns the replication factor, or `None` if this id refers to a [`PlacementRule`].
     #[must_use]
     pub const fn plain(self) -> Option<u8> {
         if self.0 < FIRST_RULE_ID {
@@ -50,12 +50,12 @@ impl Placement {
         }
     }
 
-    /// Returns all ids that can name a rule.
+    /// Returns the placement ids that are reserved for [`PlacementRule`]s.
     pub(crate) fn rule_ids() -> impl Iterator<Item = Self> {
         (FIRST_RULE_ID..u8::MAX).map(Self)
     }
 
-    /// Returns the byte that names this placement on disk and in messages.
+    /// Returns the byte that identifies this placement on disk and in messages.
     #[must_use]
     pub const fn id(self) -> u8 {
         self.0
@@ -77,22 +77,22 @@ impl fmt::Display for Placement {
     }
 }
 
-/// What a placement's id stands for in one ring.
+/// The definition of a placement in one ring: its name and its replica counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementRule {
-    /// The name by which operators know it. Rules with one name have the same counts. Empty for a bucket
-    /// whose n was changed.
+    /// The operator's name for the placement. Rules with the same name have the same counts. Empty if the
+    /// rule was created by changing a bucket's replication factor.
     pub name: String,
-    /// The replicas in each site.
+    /// The number of replicas in each site.
     pub counts: SiteCounts,
 }
 
-/// The number of replicas in each of some sites, written as `eu=3,us=3`. Nodes of other sites use the first.
+/// Replica counts by site, written as `eu=3,us=3`. Requests from unlisted sites go to the first site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SiteCounts(pub(crate) Vec<(String, u8)>);
 
-/// Why a text is no list of sites with their replicas.
+/// The error for a string that cannot be parsed as [`SiteCounts`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a list such as eu=3,us=3: up to {SITES_MAX} different sites, each with at \
@@ -101,12 +101,11 @@ pub struct SiteCounts(pub(crate) Vec<(String, u8)>);
 pub struct BadCounts(String);
 
 impl SiteCounts {
-    /// Returns the counts of a single site.
     pub(crate) fn single_site(site: &str, count: u8) -> Self {
         Self(vec![(site.to_owned(), count)])
     }
 
-    /// Returns the counts that give each of these sites so many replicas, as far as a placement has room.
+    /// Collects (site, replica count) pairs, ignoring any beyond [`SITES_MAX`].
     pub(crate) fn from_sites<'a>(sites: impl Iterator<Item = (&'a str, u8)>) -> Self {
         Self(
             sites
@@ -121,7 +120,7 @@ impl SiteCounts {
         self.0.iter().map(|(site, count)| (site.as_str(), *count))
     }
 
-    /// Returns the number of replicas in a site; zero if it is not named.
+    /// Returns the number of replicas in a site; zero if the site is not listed.
     #[must_use]
     pub fn in_site(&self, site: &str) -> u8 {
         self.iter()
@@ -135,7 +134,7 @@ impl SiteCounts {
         self.iter().map(|(_, count)| count).max().unwrap_or(0)
     }
 
-    /// Returns the number of all replicas, at most 255.
+    /// Returns the total number of replicas in all sites, saturating at 255.
     #[must_use]
     pub fn total(&self) -> u8 {
         self.iter()

@@ -1,9 +1,9 @@
-//! Plans: which ring follows from the staged changes, and how much data must move.
+//! Plans a ring change: computes the new ring from the staged changes, and how much data must move.
 //!
 //! A plan is a function of the ring and the staged changes, so every node computes the same one.
 //! Its digest identifies the result: an operator commits exactly the plan that was shown.
 //!
-//! Not decided here: whether the change is made, and how data moves.
+//! The node, not this module, commits the plan and moves the data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use crate::{
 /// A replica that gets a new owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaMove {
-    /// The partition, as the new ring numbers it.
+    /// The partition's number in the new ring.
     pub partition: Partition,
     /// The node that loses the replica. If the partition only gains a replica, this is its first old owner.
     pub from: NodeId,
@@ -37,15 +37,15 @@ pub struct ReplicaMove {
 pub struct ChangePlan {
     /// The new ring.
     pub ring: Ring,
-    /// The ring in force. It also has a rule for each bucket that gets another placement id.
+    /// The current ring, extended with a rule for each newly allocated placement id.
     pub old: Ring,
-    /// The placement of each bucket, from the start of the change on.
+    /// The placement id that each bucket has once the change begins.
     pub buckets: BucketPlacements,
     /// Members that the operator has declared dead.
     pub dead: Vec<NodeId>,
-    /// The replicas that get new owners, counted for the largest count in use in each site.
+    /// The replicas that move, assuming the highest replication factor in use in each site.
     pub moves: Vec<ReplicaMove>,
-    /// The number of replicas on each node before and after the change, counted like the moves.
+    /// Each node's number of replicas before and after the change, under the same assumption as `moves`.
     pub replicas_per_node: BTreeMap<NodeId, (u64, u64)>,
     /// The imbalance before and after the change: the fullest node's replicas per unit of weight,
     /// divided by the mean of its site.
@@ -69,7 +69,7 @@ impl ChangePlan {
         is_majority(&self.dead, old)
     }
 
-    /// Returns the configuration that begins this plan, after the stable one from which it was made.
+    /// Returns the configuration that starts this ring change. `stable` is the one it was planned from.
     #[must_use]
     pub fn begin(
         self,
@@ -170,7 +170,7 @@ fn ratio(part: u64, whole: u64) -> f64 {
 struct SiteReplicas<'a> {
     ring: &'a Ring,
     site: &'a str,
-    /// The largest number of replicas that a bucket has here.
+    /// The highest replication factor of any bucket in this site.
     replicas: u8,
 }
 
@@ -219,7 +219,7 @@ impl<'a> SiteReplicas<'a> {
         zones
     }
 
-    /// Returns the load of the fullest node against the mean. Zero for a site without replicas.
+    /// Returns the fullest node's replicas per unit of weight, divided by the mean; zero without replicas.
     fn imbalance(self) -> f64 {
         let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
@@ -233,9 +233,8 @@ impl<'a> SiteReplicas<'a> {
         full.fold(0.0, f64::max)
     }
 
-    /// The number of replicas that each zone should hold by its weight, and that weight. If there are
-    /// at least as many zones as replicas, a zone holds at most one replica of each partition, and the
-    /// other zones share the rest.
+    /// Returns each zone's fair number of replicas and its total weight. If there are at least as many zones
+    /// as replicas, a zone is capped at one replica per partition, and the other zones share the excess.
     fn zone_shares(self) -> BTreeMap<&'a str, (u64, u64)> {
         let mut uncapped = self.zones();
         let partition_count = u64::from(self.ring.partitions().count());
@@ -298,8 +297,8 @@ struct SiteChange<'a> {
 }
 
 impl SiteChange<'_> {
-    /// Returns the replicas that need no data. If a placement gets more replicas here, their nodes must
-    /// receive its buckets, even if they have others.
+    /// Returns the old replicas that need no data transfer. If a placement's replica count grows, the added
+    /// owners are excluded: they must receive its buckets even if they already store other buckets.
     fn retained_replicas(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
         let counts = used.iter().map(|id| {
             [self.before, self.after]
@@ -321,7 +320,7 @@ impl SiteChange<'_> {
             let before = retained.owners(token);
             let after = self.after.owners(token);
             let mut former_owners = before.iter().filter(|node| !after.contains(node));
-            // A new site is filled from another one.
+            // A site without previous replicas receives its data from another site.
             let remote = || {
                 let mut owners = used
                     .iter()

@@ -1,13 +1,13 @@
 //! Consistent hashing with virtual nodes: finds the replicas of a key (Dynamo, sections 4.2 and 4.3).
 //!
 //! A key hashes to a token, and the tokens are divided into equal partitions, the virtual nodes. In each
-//! site, a partition has an ordered *preference list*, whose first N nodes store its keys. `assign` builds
-//! these lists, so that a change of members moves few partitions.
+//! site, a partition has an ordered *preference list*, whose first N nodes store its keys. The module
+//! `assignment` builds these lists so that a membership change moves few partitions.
 //!
 //! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.
 //!
-//! Not decided here: which ring is in force, how nodes agree on the next one, and how data moves.
+//! The node, not this module, decides which ring is current, agrees on the next one and moves the data.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ use crate::{
     token::Token,
 };
 
-/// Most members of a ring.
+/// The maximum number of members in a ring.
 pub const MEMBERS_MAX: usize = 1_000;
 
-/// The replicas in each site of the placement `default`.
+/// The number of replicas per site in the placement named `default`.
 const DEFAULT_REPLICAS: u8 = 3;
 
-/// The nodes that own a key.
+/// The nodes that hold the primary replicas of a key.
 pub type Owners = SmallVec<[NodeId; 6]>;
 
 /// The nodes that own a key in one site.
@@ -36,19 +36,19 @@ pub type Owners = SmallVec<[NodeId; 6]>;
 pub struct SiteOwners<'a> {
     /// The name of the site.
     pub site: &'a str,
-    /// The number of replicas that the placement asks for. A small site has fewer owners.
+    /// The configured number of replicas. `nodes` is shorter if the site has fewer members than that.
     pub replicas: u8,
     /// The owners, in order of preference.
     pub nodes: &'a [NodeId],
 }
 
-/// Why a ring cannot be made.
+/// Why a ring cannot be built from a list of members.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
     /// No members.
     #[error("a ring needs at least one member")]
     Empty,
-    /// Too many members.
+    /// More than [`MEMBERS_MAX`] members. Contains their number.
     #[error("a ring has at most {MEMBERS_MAX} members, not {0}")]
     TooManyMembers(usize),
     /// Two members with the same id: one name twice, or two names whose hashes collide.
@@ -67,15 +67,15 @@ pub struct Ring {
     pub(crate) previous_hash: u128,
     /// The members, ordered by id.
     pub(crate) members: Vec<Member>,
-    /// The preference lists of each site, ordered by its name.
+    /// The preference lists of each site, ordered by site name.
     pub(crate) tables: Vec<SiteTable>,
-    /// The site of the buckets that have only an n.
+    /// The site that stores the buckets with a plain replication factor instead of a named placement.
     pub(crate) home_site: String,
     pub(crate) rules: BTreeMap<Placement, PlacementRule>,
 }
 
 impl Ring {
-    /// Returns the nodes that own a token: site by site, and in each in order of preference.
+    /// Returns the primary replicas of a token, grouped by site and in preference-list order.
     #[must_use]
     pub fn owners(&self, token: Token, placement: Placement) -> Owners {
         self.partition_owners(self.partitions.of(token), placement)
@@ -113,8 +113,8 @@ impl Ring {
             })
     }
 
-    /// The first ring of a cluster. Preference lists have `replicas_max` nodes, or all if there are
-    /// fewer. A ring of several sites has the placement `default`, with up to three replicas in each.
+    /// Builds the first ring of a cluster. Each preference list has up to `replicas_max` nodes. A multi-site
+    /// ring also gets a placement named `default`, with up to three replicas per site.
     ///
     /// # Errors
     ///
@@ -158,7 +158,7 @@ impl Ring {
         })
     }
 
-    /// The next ring, for new members, with as few moves as balance and zones allow.
+    /// Builds the next ring for a new member list, moving as few replicas as balance and zones allow.
     ///
     /// # Errors
     ///
@@ -285,7 +285,7 @@ impl Ring {
         self.tables.len() > 1
     }
 
-    /// Returns the site of the buckets that have only an n: the site in which the cluster began.
+    /// Returns the cluster's original site, which stores the buckets that have no named placement.
     #[must_use]
     pub fn home_site(&self) -> &str {
         &self.home_site
@@ -304,14 +304,14 @@ impl Ring {
         &self.rules
     }
 
-    /// Returns the placement of this name.
+    /// Looks up a placement by name.
     #[must_use]
     pub fn placement(&self, name: &str) -> Option<Placement> {
         let mut rules = self.rules.iter().filter(|_| !name.is_empty());
         rules.find(|(_, rule)| rule.name == name).map(|(id, _)| *id)
     }
 
-    /// Returns each site of a placement with its number of replicas. Nothing if the ring lacks the placement.
+    /// Returns the (site, replica count) pairs of a placement, or no pairs if the placement is unknown.
     pub fn site_counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
         let plain = placement
             .plain()
@@ -328,7 +328,7 @@ impl Ring {
             .chain(all.map(|site| (site, u8::MAX)))
     }
 
-    /// Describes a placement for people: `n=3`, or `world (eu=3,us=3)`.
+    /// Formats a placement for display: `n=3`, or `world (eu=3,us=3)`.
     #[must_use]
     pub fn describe_placement(&self, placement: Placement) -> String {
         match self.rules.get(&placement) {
@@ -342,8 +342,8 @@ impl Ring {
         self.tables.iter().find(|table| table.site == site)
     }
 
-    /// Returns the owners that serve the clients of a site: those of that site, or else of the placement's
-    /// first. The choice never depends on who is up, so that a client's reads do not go back.
+    /// Returns the owners that serve clients in `site`: the local ones, or else those in the placement's
+    /// first site. The choice ignores failures, because reads from another site could return older data.
     #[must_use]
     pub fn serving_owners(
         &self,
@@ -362,7 +362,7 @@ impl Ring {
             .map_or(&[], |table| table.preference_list(partition, count))
     }
 
-    /// True if both rings have the same sites, and give each placement the same counts.
+    /// True if both rings have the same sites, and the same replica counts for every placement.
     #[must_use]
     pub fn has_same_placements(&self, other: &Self) -> bool {
         self.rules == other.rules
@@ -382,7 +382,7 @@ impl Ring {
             && self.rules == other.rules
     }
 
-    /// Returns the members that may stand in for the owners of a partition, site by site.
+    /// Returns the fallback nodes of a partition for sloppy quorums, grouped by site.
     pub fn fallbacks(
         &self,
         partition: Partition,
@@ -392,9 +392,8 @@ impl Ring {
         sites.flat_map(move |owners| self.fallbacks_for(partition, owners))
     }
 
-    /// Returns the members that may stand in for the owners of a partition in one site, in order of
-    /// preference: the rest of its preference list, then the site's other members as they follow along the
-    /// ring.
+    /// Returns the fallback nodes of a partition in one site, in order of preference: first the rest of the
+    /// preference list, then the site's other members in ring order.
     pub fn fallbacks_for<'a>(
         &'a self,
         partition: Partition,
@@ -402,7 +401,7 @@ impl Ring {
     ) -> impl Iterator<Item = NodeId> + 'a {
         let mut seen = owners.nodes.to_vec();
         let members = self.members_in(owners.site).map(|member| member.id);
-        // Stop after the last member, or the iterator would scan all remaining preference lists in vain.
+        // Stop once every member has been returned, to avoid scanning the remaining preference lists.
         let count = members.clone().count() - seen.len();
         let table = self.table(owners.site).into_iter();
         let along = table.flat_map(move |table| table.walk_from(partition));

@@ -1,5 +1,5 @@
-//! The preference lists of one site. They depend on that site's members alone, so a change in one site moves
-//! nothing in another.
+//! The preference lists of one site. They depend only on that site's members, so a membership change in one
+//! site moves no data in other sites.
 
 use std::collections::BTreeMap;
 
@@ -99,14 +99,14 @@ impl SiteTable {
         &self.lists[start..start + self.length.min(count.into())]
     }
 
-    /// Returns the nodes of all lists, from a partition's on and around the ring.
+    /// Iterates over the nodes of all preference lists, starting at `partition` and wrapping around.
     pub(crate) fn walk_from(&self, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
         let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
         after.iter().chain(before).copied()
     }
 }
 
-/// Returns the length of the lists in a site of so many members.
+/// Returns the length of the preference lists in a site with this number of members.
 pub(crate) fn list_length(members: usize, replicas_max: u8) -> usize {
     members.min(usize::from(replicas_max.max(1)))
 }
@@ -124,7 +124,7 @@ fn weighted_nodes(members: &[&Member]) -> Vec<WeightedNode> {
     members.iter().map(candidate).collect()
 }
 
-/// Returns the members of each site, in their order.
+/// Groups the members by site, preserving their order.
 pub(crate) fn members_by_site(members: &[Member]) -> BTreeMap<&str, Vec<&Member>> {
     let mut sites: BTreeMap<&str, Vec<&Member>> = BTreeMap::new();
     for member in members {

@@ -1,11 +1,11 @@
-//! Staged changes: what operators want to change in the next ring. Every node keeps a copy.
+//! Ring changes that operators have staged but not yet committed. Every node keeps a copy.
 //!
 //! There is one entry for each node to change, a second entry for its zone, one for each placement and
 //! bucket, and one for the number of partitions.
 //! Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
 //! copies converge in any order. Staged changes belong to one epoch; newer epochs discard them.
 //!
-//! Not decided here: which ring follows from them.
+//! The module `apply_changes` computes the ring that results from these changes.
 
 use std::collections::BTreeMap;
 
@@ -36,25 +36,25 @@ pub enum Change {
     Remove(String),
     /// A new node takes over a member's positions in the preference lists.
     Replace(String, Member),
-    /// A node gets another weight.
+    /// Sets a node's weight.
     Weight(String, u32),
     /// A node moves to another zone.
     Zone(String, String),
-    /// The ring gets another number of partitions.
+    /// Sets the number of partitions.
     Resize(u32),
-    /// The placement of this name is defined, or gets other counts.
+    /// Creates the named placement, or changes its replica counts.
     Placement(String, SiteCounts),
-    /// The bucket of this name gets other owners.
+    /// Changes the replication factor or placement of the named bucket.
     Bucket(String, Target),
 }
 
-/// Where the keys of a bucket are to be.
+/// The new replication setting of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// On this many nodes of the only site.
+    /// A replication factor. Valid only in a single-site cluster.
     Replicas(u8),
-    /// As the placement of this name says.
+    /// The name of a placement, which gives the number of replicas per site.
     Placement(String),
 }
 
@@ -76,7 +76,7 @@ impl Change {
         name.to_owned()
     }
 
-    /// Describes the change in the words of the CLI command that stages it.
+    /// Formats the change as the arguments of `quorate ring stage`.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -124,7 +124,7 @@ impl StagedChanges {
         }
     }
 
-    /// The epoch whose ring is to change.
+    /// Returns the epoch of the ring that these changes apply to.
     #[must_use]
     pub const fn base_epoch(&self) -> RingEpoch {
         self.base_epoch
@@ -141,7 +141,7 @@ impl StagedChanges {
         self.entries.values().filter_map(|e| e.change.as_ref())
     }
 
-    /// The nodes that are to enter the ring.
+    /// Returns the nodes that these changes add to the ring.
     pub fn joining(&self) -> impl Iterator<Item = NodeId> {
         self.changes().filter_map(|change| {
             let (Change::Join(member) | Change::Replace(_, member)) = change else {
@@ -201,7 +201,7 @@ impl StagedChanges {
         changed
     }
 
-    /// The canonical bytes of these changes.
+    /// Encodes the staged changes. Equal changes always give equal bytes.
     ///
     /// # Panics
     ///
@@ -226,7 +226,7 @@ impl StagedChanges {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged or of a newer format.
+    /// If the bytes are corrupt or of a newer format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
         if &take::<4>(&mut rest)? != MAGIC {

@@ -29,7 +29,7 @@ impl Token {
         self.0
     }
 
-    /// The token of a key. All contents of a bucket, named `BUCKET@ID`, have the tokens of the bucket.
+    /// Hashes a key to its token. The `@ID` suffix of a bucket generation does not affect the token.
     ///
     /// # Panics
     ///

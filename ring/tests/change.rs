@@ -1,4 +1,4 @@
-//! Staged changes, plans and cluster configurations: what is merged, what moves, what is refused.
+//! Tests of staged changes, ring change plans and cluster configurations.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
@@ -214,7 +214,7 @@ fn member_votes_only_with_its_registered_data_directory() {
     let other = NodeUuid::new(99);
     assert!(stable.may_vote(node, other));
     let moving = stable.begin_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
-    assert!(moving.may_vote(node, other), "nobody was named yet");
+    assert!(moving.may_vote(node, other), "no directory is registered yet");
     let moving = with_directories(&stable).begin_change(
         stable.ring.clone(),
         Vec::new(),
@@ -224,7 +224,7 @@ fn member_votes_only_with_its_registered_data_directory() {
     assert!(moving.may_vote(node, uuid(node)));
     assert!(
         !moving.may_vote(node, other),
-        "a change of the ring names no other directory"
+        "a ring change keeps the registered directory"
     );
     assert!(!moving.may_vote(member(5).id, other));
 }
@@ -236,7 +236,7 @@ fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
     let moving = stable.begin_change(next, vec![dead], String::new(), uuid);
     let switched = moving.switch_reads(|_| NodeUuid::new(99));
-    assert_eq!(moving.directory(joins), None, "it votes on no epoch yet");
+    assert_eq!(moving.directory(joins), None, "it is not a voter yet");
     assert_eq!(switched.directory(joins), Some(uuid(joins)));
     assert_eq!(switched.directory(leaves), None);
     for config in [&moving, &switched] {
@@ -265,7 +265,7 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
     let suspending = stable.with_suspended(&[node], "n0 is being rebuilt".to_owned());
     assert!(suspending.is_suspended(node) && !suspending.is_suspended(member(1).id));
     assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
-    // Once a member is marked for a rebuild, requests from earlier epochs must be refused: their
+    // Once a member is marked for a rebuild, requests from earlier epochs must be rejected: their
     // quorums may include writes that this member has lost.
     let token = Token::new(7);
     assert!(
@@ -276,12 +276,12 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
     let settled = moving.switch_reads(|_| other).complete_change(|_| other);
     assert!(
         settled.is_suspended(node),
-        "a change of the ring rebuilds nobody"
+        "a ring change does not end a suspension"
     );
     assert_eq!(
         settled.directory(member(3).id),
         Some(other),
-        "who joined is named"
+        "the new member's directory is registered"
     );
     let uuid = other;
     let again = settled.with_directories(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());

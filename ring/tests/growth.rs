@@ -1,7 +1,7 @@
 //! Measures how balanced a cluster stays, and how much data moves, while it grows from 3 to 30
 //! nodes.
 //!
-//! `cargo test -p quorate-ring --test growth -- --nocapture` prints the figures as a table.
+//! `cargo test -p quorate-ring --test growth -- --nocapture` prints the results as a table.
 //! All results are computed, so they are the same on every machine.
 
 #![allow(
@@ -83,8 +83,8 @@ struct GrowthStats {
     final_imbalance: f64,
     /// The worst imbalance of any growth step, divided by the lowest imbalance that these zones allow.
     worst_imbalance: f64,
-    /// The fraction of replicas that moved, summed over all growth steps. `min_moved_share` is the same sum for an
-    /// ideal assignment, and `worst_ratio` is the highest ratio of actual to ideal in one step.
+    /// The fraction of replicas that moved, summed over all growth steps. `min_moved_share` is that sum for
+    /// an ideal assignment, and `worst_ratio` is the highest ratio of actual to ideal in one step.
     moved_share: f64,
     min_moved_share: f64,
     worst_ratio: f64,
@@ -124,9 +124,9 @@ fn assert_zone_spread(ring: &Ring, zones: usize) {
     }
 }
 
-/// The lowest possible load per weight of the fullest node, divided by the mean. With as many zones
-/// as replicas, each zone holds one replica of every key, even if it has few nodes. A node's number
-/// of replicas is rounded to a whole number.
+/// Returns the lowest achievable imbalance: the fullest node's replicas per unit of weight, divided by the
+/// mean. With as many zones as replicas, each zone holds one replica of every key, even if it has few nodes.
+/// Replica counts are rounded up.
 fn min_imbalance(ring: &Ring) -> f64 {
     let weights: u32 = ring.members().iter().map(|member| member.weight).sum();
     let partitions = f64::from(ring.partitions().count());
@@ -172,7 +172,7 @@ fn growth_to_30_nodes_stays_balanced_with_few_moves() {
             assert!(growth.worst_imbalance <= 1.02, "as even as zones allow");
             assert!(
                 growth.moved_share <= 1.10 * growth.min_moved_share,
-                "hardly more than must"
+                "moves are within 10 % of the minimum"
             );
         }
     }

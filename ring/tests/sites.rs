@@ -1,4 +1,4 @@
-//! Rings of several sites: their tables, and the changes of placements.
+//! Tests of multi-site rings and of placement changes.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail")]
 
@@ -91,7 +91,7 @@ fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
         [("eu", 3)]
     );
 
-    // From now on it is alone with its id, which it keeps.
+    // The bucket no longer shares its placement id, so further changes keep that id.
     let stable = moving
         .switch_reads(|_| NodeUuid::ANY)
         .complete_change(|_| NodeUuid::ANY);

@@ -9,15 +9,15 @@ use quorate_harness::{DevCluster, bash};
 const README: &str = include_str!("../../README.md");
 const HTTP_DOC: &str = include_str!("../../node/docs/reference/http.md");
 
-/// Returns the curl commands of the first block that has any, each preceded by the variables of
-/// that block.
+/// Returns the curl commands of the first shell block that has any. Each is prefixed with the block's
+/// variable assignments.
 fn curl_commands(document: &str) -> Vec<String> {
     let blocks = document.split("```sh\n").skip(1);
     let mut blocks = blocks.map(|block| block.split("```").next().unwrap());
     let block = blocks.find(|block| block.contains("curl ")).unwrap();
     let (curls, variables): (Vec<&str>, Vec<&str>) =
         block.lines().partition(|line| line.starts_with("curl "));
-    // Skip the command that follows the stream of events, because it would never end.
+    // Skip the command that streams events, because it never exits.
     let curls = curls
         .into_iter()
         .filter(|line| !line.starts_with("curl -N"));

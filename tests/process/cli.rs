@@ -153,7 +153,7 @@ fn context_last_uses_context_of_previous_response() {
     dev.ok(&last("one"));
     dev.ok(&last("two"));
     assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["two"]);
-    // The remembered context has not seen the new sibling, so `--context last` is refused until a get.
+    // The saved context does not cover the new sibling, so `--context last` is rejected until the next get.
     dev.ok(&["put", "recent", "k", "three"]);
     let unread = dev.fails(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
@@ -224,9 +224,9 @@ fn put_honours_op_id_conditions_and_ttl() {
     }
     let next = dev.ok(&["put", "once", "brief", "c"]);
     let shown = next.json["siblings"].as_array().map(Vec::len);
-    assert_eq!(shown, Some(1), "what has expired is not shown to writers");
-    // A delete without a context reads first, so a retry could delete a newer value. It takes no
-    // operation id.
+    assert_eq!(shown, Some(1), "a put does not return expired siblings");
+    // `--op-id` is rejected for a delete without a context: such a delete reads first, so a retry could
+    // delete a newer value.
     dev.fails(
         2,
         "invalid_argument",
@@ -252,7 +252,7 @@ fn failed_condition_on_strong_key_reports_cause() {
         &words("renew causes-strong k --ttl 1h --if-absent"),
         "Omit the condition",
     );
-    // Neither command has a context, which must not turn into a condition.
+    // Without a context, renew and delete must be unconditional.
     dev.retry(&words("renew causes-strong k --ttl 1h"));
     dev.retry(&words("delete causes-strong k"));
     let brief = dev.retry(&words("put causes-strong k v --ttl 1ms"));
@@ -336,7 +336,7 @@ fn concurrent_bucket_creation_succeeds_once() {
             assert_eq!(
                 shown["n"].to_string(),
                 results[0].1,
-                "n{node} shows what was made"
+                "n{node} shows the created bucket"
             );
         }
     }
@@ -532,7 +532,7 @@ fn get_wait_wakes_on_write_delete_and_expiry() {
         "put awaited k one",
         "delete awaited k",
         "put awaited k two",
-        // The ttl begins only after the value was seen, so a slow reader cannot miss the value.
+        // Set the TTL only after the waiter has read the value, so that a slow waiter cannot miss it.
         "renew awaited k --ttl 1s",
     ] {
         let got = thread::scope(|scope| {

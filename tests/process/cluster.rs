@@ -1,4 +1,4 @@
-//! Clients of the library work while nodes are killed, paused, moved and restored.
+//! Requests through the client library while nodes are killed, paused, moved and restored.
 //!
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
@@ -48,7 +48,7 @@ async fn concurrent_writes_stay_siblings_until_merged() {
     let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
     values.sort();
     assert_eq!(values, ["eggs", "milk"]);
-    let seen = got.context.expect("what exists has a context");
+    let seen = got.context.expect("an existing key has a context");
     let merged = three.put("merged", "cart", "eggs, milk").context(&seen);
     merged.send().await.unwrap();
     let got = one.get("merged", "cart").send().await.unwrap();
@@ -67,7 +67,7 @@ async fn client_reconnects_after_node_restart() {
     dev.node("start", 1);
     let began = Instant::now();
     let got = client.get("default", "k").send().await.unwrap();
-    eprintln!("answered {:?} after the restart", began.elapsed());
+    eprintln!("responded {:?} after the restart", began.elapsed());
     assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"before"[..]));
 }
 
@@ -85,7 +85,7 @@ fn anti_entropy_updates_restarted_node_without_reads() {
         }
     });
     let early = dev.run(&["cluster", "wait-converged", "--timeout", "1s"]);
-    assert_eq!(early.exit, 4, "silence is not convergence: {}", early.json);
+    assert_eq!(early.exit, 4, "n3 is still down: {}", early.json);
     dev.node("start", 3);
     dev.ok(&["repair", "--wait", "--timeout", "60s"]);
     assert_eq!(

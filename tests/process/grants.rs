@@ -1,4 +1,4 @@
-//! Scoped credentials: what they may do, what they see of others, and what a narrowed grant ends.
+//! Scoped credentials: permissions, visibility of other buckets, and open requests when a grant is narrowed.
 
 mod permission_matrix;
 
@@ -30,7 +30,7 @@ fn send(client: &HttpClient, head: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-/// Sends only the head of a request, and reads only the status of its answer.
+/// Sends a request without its body, and returns the response status.
 fn http_status(client: &HttpClient, method: &str, path: &str, length: usize) -> u16 {
     let response = send(
         client,
@@ -102,7 +102,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
             .to_string()
             .contains("shop")
     });
-    // The node may close the connection before it has answered.
+    // Ignore the result: this revokes the caller, so the node may disconnect before responding.
     dev.run(&words("access revoke dev-admin --yes"));
     assert_eq!(dev.run(&words("access list")).exit, 7);
 }
@@ -149,7 +149,7 @@ fn check_other_redis_databases_are_denied(dev: &DevCluster, token: &str) {
         assert_noperm(&mut redis, &format!("PSUBSCRIBE {pattern}"));
     }
     assert_eq!(redis.call("PSUBSCRIBE redis:*")[2], 1);
-    // A subscription does not pass to a user who may not have it.
+    // Switching to a user without access to the channel must end the subscription.
     other.call(&format!("AUTH {token}"));
     assert_eq!(RedisClient::open(dev, 1).call("PUBLISH secret:news m"), 0);
 }

@@ -19,7 +19,7 @@ use quorate_harness::{
 };
 use serde_json::{Value, json};
 
-/// Returns the values in the answer to a read, sorted.
+/// Returns the values in the response to a read, sorted.
 fn values(response: &HttpResponse) -> Vec<String> {
     let json = response.json();
     let siblings = json["siblings"].as_array().unwrap().clone();
@@ -89,7 +89,7 @@ fn put_get_and_delete_round_trip_with_siblings_and_contexts() {
     let gone = other.get("/kv/round/k", &[]);
     assert_eq!((gone.status, &gone.json()["found"]), (404, &json!(false)));
     assert!(gone.header("x-quorate-context").is_some());
-    // The key has not changed since it was deleted, so the entity tag of the 404 answer still matches.
+    // The key has not changed since it was deleted, so the entity tag of the 404 response still matches.
     let tag = gone.header("etag").unwrap();
     let new = web.put("/kv/round/k", b"new", &[("If-Match", tag)]);
     assert_eq!(
@@ -148,7 +148,7 @@ fn accept_header_selects_format_and_sibling_count_is_reported() {
     let json = web.get("/kv/forms/k", &[("Accept", "application/json")]);
     assert_eq!((json.status, values(&json)), (200, vec!["{}".to_owned()]));
 
-    // The answer to a blind write tells the client that there are two siblings now.
+    // The response to a write without a context reports that the key now has two siblings.
     let second = web.put("/kv/forms/k", b"[]", &[]);
     assert_eq!(second.header("x-quorate-siblings"), Some("2"));
     assert_eq!(second.json()["siblings"].as_array().unwrap().len(), 2);
@@ -157,7 +157,7 @@ fn accept_header_selects_format_and_sibling_count_is_reported() {
         (both.status, both.header("x-quorate-siblings")),
         (300, Some("2"))
     );
-    // A proxy that compresses answers makes the entity tag weak.
+    // Weak entity tags must match too, because proxies weaken the tag when they compress a response.
     let weak = format!("W/{}", both.header("etag").unwrap());
     let merged = web.put("/kv/forms/k", b"1", &[("If-Match", &weak)]);
     assert_eq!(merged.status, 200, "{merged:?}");
@@ -287,7 +287,7 @@ fn invalid_requests_return_4xx() {
         (web.put("/kv/errors", b"v", &[]), 400, "invalid_argument"),
         (web.put("/v1/status", b"v", &[]), 405, "invalid_argument"),
         (web.get("/nothing", &[]), 404, "not_found"),
-        // One value above the limit of the bucket, and one above the limit of all buckets.
+        // This value exceeds the bucket's size limit. The global limit is tested below.
         (
             web.put("/kv/errors/k", &vec![7; (1 << 20) + 1], &[]),
             413,
@@ -373,7 +373,7 @@ fn node_kill_appears_in_events_status_and_metrics() {
         "default"
     );
 
-    // Two of three nodes are no quorum for w=3, and nothing was applied.
+    // With one of three nodes down, w=3 cannot be met, so the write is rejected without being applied.
     let put = web.put("/kv/default/k?w=3", b"w", &[]);
     assert_eq!((put.status, put.code()), (503, "unavailable".to_owned()));
     assert!(put.header("retry-after").is_some());
@@ -460,7 +460,7 @@ fn batch_returns_status_per_operation() {
     };
     assert_eq!(many(1000).json()["results"].as_array().unwrap().len(), 1000);
     assert_eq!(many(1001).status, 400);
-    // JSON writes each of these bytes as six, so only two of the values fit into one answer.
+    // JSON escapes each of these bytes as six, so only two of the values fit in one response.
     assert!(
         web.put("/kv/default/escaped", &vec![1; 1_000_000], &[])
             .status

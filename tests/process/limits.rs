@@ -1,4 +1,4 @@
-//! Responses that exceed their limits, and requests that depend on a name or on remembered settings.
+//! Responses that exceed their limits, special characters in names, and cached bucket settings.
 
 use quorate_harness::{
     DevCluster, WAIT_MAX,
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 fn oversized_batch_response_omits_values_but_reports_status() {
     let dev = DevCluster::shared_with_bucket("full-batch");
     let web = HttpClient::new(&dev, 1);
-    // JSON writes each of these bytes as six.
+    // JSON escapes each of these bytes as six.
     let large = web.put("/kv/full-batch/k?w=3&timeout=60s", &vec![1; 1_000_000], &[]);
     assert_eq!(large.status, 200);
     let put = json!({ "op": "put", "bucket": "full-batch", "key": "k", "value": "v" });
@@ -56,7 +56,7 @@ fn redis_follows_recreated_bucket_and_treats_at_sign_literally() {
     assert_eq!(admin.call("SET k v"), "+OK");
     dev.ok(&words("bucket drop redis --yes"));
     dev.ok(&words("bucket create redis"));
-    // In a strong bucket, `SET` needs no context. Here that would create siblings.
+    // If the node still treated the bucket as strong, `SET` would omit the context and create siblings.
     for command in ["SET k 1", "SET k 2"] {
         assert_eq!(admin.call(command), "+OK");
     }

@@ -12,7 +12,7 @@
 
 mod cli;
 mod cluster;
-/// The suite itself injects faults and waits for leases, so it runs in the second tier.
+/// The conformance suite itself injects faults and waits for leases, so it is in `faults`.
 mod conformance {
     mod doc_coverage;
 }

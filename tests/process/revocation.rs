@@ -1,4 +1,4 @@
-//! Revocation and expiry end what is open on every port, and the audit log tells of it.
+//! Revoking a token, or letting it expire, ends its open requests on every port and is audited.
 
 use std::{
     fs,
@@ -62,7 +62,7 @@ fn send_get(socket: &mut Socket, user: &HttpClient, path: &str, headers: &[(&str
     socket.get_mut().write_all(head.as_bytes()).unwrap();
 }
 
-/// Opens everything that lasts with a token, and checks that `revoke` ends it.
+/// Opens every kind of long-lived request with `token`, and checks that calling `revoke` ends them all.
 fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
     let admin = HttpClient::new(dev, 1);
     let user = admin.with_token(token);
@@ -89,7 +89,7 @@ fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
     });
 
     revoke();
-    // A refusal may come before the close.
+    // The node may send `NOPERM` before it closes the connection.
     let replies = read_to_end(subscriber) + &read_to_end(popper);
     assert!(
         replies
@@ -130,7 +130,7 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
     wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", &id, "outcome=\"ok\""]);
     wait_for_audit(&dev, &["refused", "shop", &id, "127.0.0.1:"]);
 
-    // Neither a bad id, nor an unknown setting, nor broken syntax holds back a revocation.
+    // `revoked_tokens` takes effect even if the file also has a bad id, an unknown setting and bad syntax.
     let [second, id] = token(&dev, "--name shop");
     assert_streams_end(&dev, &second, || {
         let file = dev.path("node1/node.toml");
@@ -141,7 +141,7 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
         )
         .unwrap();
         signal(dev.pid(1).unwrap(), "HUP");
-        wait_until("the node says so", || {
+        wait_until("the node logs the failed reload", || {
             dev.log(1).contains("the reload failed")
         });
         fs::write(file, text).unwrap();

@@ -1,4 +1,4 @@
-//! The server over real QUIC: its start, its stop, and its answers to raw frames.
+//! The server over real QUIC: startup, shutdown, and responses to raw frames.
 
 mod cancel_and_push;
 
@@ -60,21 +60,21 @@ async fn expect_read(client: &mut FrameClient, request: Request) -> GetReply {
     }
 }
 
-/// Repeats a request while the answer is `unavailable`. A node that has just started does not count
-/// for quorums until the other nodes know it.
+/// Retries a request while it fails with `unavailable`. A node that has just started does not count towards
+/// quorums until it has registered with its peers.
 async fn retry_while_unavailable(client: &mut FrameClient, request: &Request) -> Response {
     let ask = async || match client.call(request).await {
         Response::Error(error) if error.code == ErrorCode::Unavailable => Err(error),
         other => Ok(other),
     };
-    wait_until_async("a quorum answers", ask).await
+    wait_until_async("a quorum responds", ask).await
 }
 
-/// Waits until the readiness check of the first node answers with this HTTP status.
+/// Waits until the first node's readiness check returns this HTTP status.
 async fn wait_for_readiness(cluster: &EmbeddedCluster, status: u16) {
     let line = format!("HTTP/1.1 {status}");
     let has_status = async || http_get(cluster, 0, "/health/ready", "").starts_with(&line);
-    wait_until_async(&format!("/health/ready answers {status}"), has_status).await;
+    wait_until_async(&format!("/health/ready returns {status}"), has_status).await;
 }
 
 fn http_get(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> String {
@@ -145,7 +145,7 @@ async fn draining_node_is_not_ready_but_serves_during_grace_period() {
     node.request_stop();
     wait_for_readiness(&cluster, 503).await;
     expect_write(&mut client, Request::Put(write)).await;
-    // The stopping node still accepts new clients, and sends them elsewhere at their next request.
+    // The stopping node still accepts new clients, and redirects them on their next request.
     let page = http_get(&cluster, 0, "/", "db-1.example:8400");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     cluster.client(0, Role::Read).await;
@@ -339,8 +339,8 @@ fn spawn_node(cluster: &EmbeddedCluster, node: usize) -> Child {
         .unwrap()
 }
 
-/// No input makes an assertion fail. So this test runs itself in a second process, which serves as a node,
-/// and fails an assertion in a task when its standard input ends.
+/// No input can trigger an assertion failure, so this test reruns itself in a child process. The child runs a
+/// node, and fails an assertion in a task when its stdin closes.
 #[tokio::test]
 async fn failed_assertion_aborts_process_and_is_logged() {
     const CONFIG_ENV_VAR: &str = "CONFIG_OF_FAILING_NODE";
@@ -349,7 +349,7 @@ async fn failed_assertion_aborts_process_and_is_logged() {
         let config = quorate_server::read_config(path.as_ref()).unwrap();
         thread::spawn(move || quorate_server::serve(&config, false).is_ok());
         let lines = std::io::stdin().lines().count();
-        // Left to itself, tokio catches the panic, and the process goes on.
+        // By default, tokio would catch the panic, and the process would keep running.
         let task = tokio::spawn(async move { assert!(lines > 0, "an invariant") });
         task.await.unwrap_err();
         return;

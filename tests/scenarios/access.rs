@@ -28,7 +28,7 @@ fn revoke_request(user: &str) -> Request {
     AccessRequest::Change(revocation(user)).with_timeout(TIMEOUT_MS)
 }
 
-/// Returns the nodes that have not confirmed.
+/// Revokes `user` through `node`. Returns the names of the nodes that have not confirmed the revocation.
 fn revoke(cluster: &mut TestCluster, node: usize, user: &str) -> Result<Vec<String>, ErrorCode> {
     match cluster.request(node, revoke_request(user), TIMEOUT_MS) {
         Some(Response::Access(reply)) => Ok(reply.unconfirmed),
@@ -94,7 +94,7 @@ fn concurrent_revocations_apply_during_each_ring_change_phase() {
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
         cluster.start_ring(0, commit(&digest));
         wait_for(&mut cluster, |cluster| cluster.config().phase == phase);
-        // The ring change cannot go on without this node.
+        // Isolating the joining node holds the ring change in its current phase.
         cluster.world.isolate(5);
         let first = cluster.start_admin(1, revoke_request("ann"), TIMEOUT_MS);
         assert_eq!(revoke(&mut cluster, 2, "bob").unwrap(), ["n6"]);
@@ -110,7 +110,7 @@ fn concurrent_revocations_apply_during_each_ring_change_phase() {
     }
 }
 
-/// The survivor has voted for the second revocation, and has not heard that it was chosen.
+/// The surviving node voted for the second revocation, but never learned that it was committed.
 #[test]
 fn forced_commit_keeps_revocations() {
     let mut cluster = with_long_timeouts(597, 0);
@@ -118,7 +118,7 @@ fn forced_commit_keeps_revocations() {
     revoke(&mut cluster, 0, "ann").unwrap();
     cluster.world.crash(3, None);
     cluster.world.crash(4, None);
-    // On slow links, the votes are on their way for longer than one step of `wait_for`.
+    // Slow the links, so that the vote is still in flight when `wait_for` returns.
     cluster.world.network.slow_down(Some(2), 50);
     cluster.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
     wait_for(&mut cluster, |cluster| {

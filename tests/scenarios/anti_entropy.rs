@@ -1,4 +1,4 @@
-//! Replicas that differ and that nobody reads: only the comparison of Merkle trees can repair them.
+//! Divergent replicas that no client reads, so that only anti-entropy can repair them.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ fn anti_entropy_repairs_rolled_back_records() {
         cluster.put(node, key, Some(seen));
     }
     wait_until_equal(&mut cluster, 0..50);
-    // Only the records return to the old state; the node's identity is stored elsewhere.
+    // Roll back only the records. The node's identity is stored separately, and is unaffected.
     for (key, old) in (0..).zip(old) {
         if let Some(old) = old {
             cluster.world.revert_record(victim, key, old);
@@ -181,7 +181,7 @@ fn converged_replicas_exchange_no_keys() {
     cluster.finish();
 }
 
-/// No read or comparison reaches a former owner, so only its audit can notice that the record is gone.
+/// Reads and anti-entropy skip a former owner, so only its scrub can detect that the record is missing.
 #[test]
 fn scrub_corrects_merkle_tree_of_former_owner() {
     let mut options = Options::fault_free(923);
@@ -197,7 +197,7 @@ fn scrub_corrects_merkle_tree_of_former_owner() {
     );
     cluster
         .ring_request(other, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(3_000);
     let result = merkle::check_against_store(&cluster.world.processes[leaver], cluster.world.now);
     assert!(result.is_err(), "the tree still includes the record");

@@ -22,8 +22,8 @@ fn owners(cluster: &TestCluster) -> [usize; 3] {
     [0, 1, 2].map(|position| cluster.owner(KEY, position))
 }
 
-/// A replica with little disk space coordinates no put. Another replica does, whichever node the client
-/// asks.
+/// A replica that is low on disk space must not coordinate a put. Another replica does, whichever node
+/// receives the request.
 #[test]
 fn write_is_coordinated_by_replica_with_disk_space() {
     let mut cluster = new_cluster(500, 5, false);
@@ -71,7 +71,7 @@ fn sloppy_write_succeeds_right_after_all_replicas_crash() {
     }
 }
 
-/// All replicas of a key die at once, and the client sends the same write through each remaining node.
+/// All replicas of a key crash together, and the client sends the same write through each remaining node.
 #[test]
 fn retried_sloppy_write_succeeds_right_after_all_replicas_crash() {
     let mut cluster = new_cluster(513, 5, true);
@@ -91,8 +91,8 @@ fn retried_sloppy_write_succeeds_right_after_all_replicas_crash() {
     cluster.finish();
 }
 
-/// Two of three replicas die at the same moment. The third answers a read with r = 1, without delay
-/// if it coordinates the read itself.
+/// Two of three replicas crash together. The third serves a read with r = 1, and does so without delay if it
+/// is also the coordinator.
 #[test]
 fn read_with_r_1_succeeds_on_last_live_replica() {
     for nodes in [3, 5] {

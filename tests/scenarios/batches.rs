@@ -1,4 +1,4 @@
-//! The keys of a batch share frames, and each keeps its own outcome.
+//! The requests of a batch share network frames, but succeed or fail individually.
 
 use quorate_sim::{
     Options,

@@ -1,5 +1,4 @@
-//! Buckets that several clients create and change at once, also in a partition and during a ring
-//! change.
+//! Concurrent bucket creation and changes, including during network partitions and ring changes.
 
 use std::time::Duration;
 
@@ -57,8 +56,8 @@ fn show_bucket(cluster: &mut TestCluster, node: usize, name: &str) -> BucketResu
     cluster.await_bucket(serial)
 }
 
-/// Two clients create one bucket at once, with different settings.
-/// One succeeds, and the other learns that the bucket exists.
+/// Two clients concurrently create the same bucket with different settings. One succeeds, and the other gets
+/// a conflict.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn concurrent_bucket_creation_gives_one_conflict() {
@@ -81,7 +80,7 @@ fn concurrent_bucket_creation_gives_one_conflict() {
             assert_eq!(
                 replica_count(&there),
                 won,
-                "n{} shows what was agreed on",
+                "n{} shows the winning settings",
                 node + 1
             );
         }
@@ -120,7 +119,7 @@ fn bucket_creation_needs_majority() {
         majority.is_ok() || error_code(&again) == Some(ErrorCode::Conflict),
         "{majority:?} {again:?}"
     );
-    // The minority has missed "b", and must not claim that it does not exist.
+    // The minority missed the creation of "b", so it must return `Unavailable` instead of `UnknownBucket`.
     for (change, expected) in [
         (create("c", 1), ErrorCode::Unavailable),
         (BucketChange::Drop.for_bucket("b"), ErrorCode::Unavailable),
@@ -154,7 +153,7 @@ fn bucket_creation_needs_majority() {
     cluster.finish();
 }
 
-/// The new bucket has more replicas than any other, so the change gets further transfers.
+/// The new bucket has more replicas than any other, so the running ring change needs additional transfers.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn ring_change_allows_bucket_creation_but_not_quorum_change() {
@@ -163,7 +162,7 @@ fn ring_change_allows_bucket_creation_but_not_quorum_change() {
     cluster.world.isolate(5);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(20_000);
     cluster.fill_bucket(2, "b", 5, 20);
     assert_eq!(cluster.config().phase, Phase::Moving);
@@ -191,12 +190,12 @@ fn ring_change_allows_bucket_creation_but_not_quorum_change() {
     cluster.finish();
 }
 
-/// Drops "junk" and changes the TTL and a limit of "logs" during a stalled ring change, which then ends.
+/// Drops "junk" and changes the TTL and size limit of "logs" during a stalled ring change, then unblocks it.
 fn change_buckets_while_moving(cluster: &mut TestCluster) {
     let options = BucketOptions {
         ttl_ms: Some(3_600_000),
         value_bytes_max: Some(1_000),
-        // A setting that stays the same is no reason to wait.
+        // A quorum setting is accepted during a ring change if its value does not change.
         pw: Some(0),
         ..BucketOptions::default()
     };
@@ -239,8 +238,8 @@ fn stalled_ring_change_allows_bucket_drop_and_limit_change() {
         cluster.wait(3_000);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
-        // At first, the new node may only be reconnecting.
+            .expect("the commit succeeds");
+        // An unreachable source is reported only after a delay, because the node may just be reconnecting.
         for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
             cluster.wait(ms);
             let status = cluster
@@ -258,9 +257,8 @@ fn stalled_ring_change_allows_bucket_drop_and_limit_change() {
     }
 }
 
-/// Nodes learn that a bucket is dropped while their scrub reads its records; one node learns it when it
-/// starts. The hashes of these records leave the Merkle trees, and the scrub must not report that as
-/// damage.
+/// A bucket is dropped while scrubs are reading its records, and one node sees the drop only on restart. The
+/// records' hashes are removed from the Merkle trees, which the scrub must not report as corruption.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn dropped_bucket_is_purged_from_node_that_was_down() {
@@ -285,7 +283,7 @@ fn dropped_bucket_is_purged_from_node_that_was_down() {
     }
 }
 
-/// A full disk delays the deletion. Once the ring has settled, the operator may switch the node off.
+/// A full disk delays the purge. The leave must wait for it, since the node may be switched off afterwards.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn leave_finishes_only_after_dropped_bucket_is_purged() {
@@ -300,7 +298,7 @@ fn leave_finishes_only_after_dropped_bucket_is_purged() {
     let digest = cluster.stage(0, &[(NodeChange::Leave, 4)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     while cluster.config().phase != Phase::Stable {
         cluster.wait(1);
     }

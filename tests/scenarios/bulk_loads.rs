@@ -1,6 +1,6 @@
-//! Bulk loads: swaps and rollbacks, also behind a network partition and across a ring change.
+//! Bulk loads: swaps and rollbacks, including during network partitions and ring changes.
 
-#![expect(clippy::unwrap_used, reason = "the helpers fail as their tests do")]
+#![expect(clippy::unwrap_used, reason = "anything unexpected fails the test")]
 
 use bytes::Bytes;
 use quorate_core::storage::Table;
@@ -93,7 +93,7 @@ fn get(
         ..GetRequest::default()
     };
     let Response::Got(got) = call(cluster, node, Request::Get(get))? else {
-        panic!("not the answer to a get");
+        panic!("not the response to a get");
     };
     Ok(got)
 }
@@ -116,7 +116,7 @@ fn list(cluster: &mut TestCluster, cursor: Bytes, limit: u32) -> KeysReply {
         ..KeysRequest::default()
     };
     let Response::Keys(page) = call(cluster, 1, Request::Keys(keys)).unwrap() else {
-        panic!("not the answer to a listing");
+        panic!("not the response to a listing");
     };
     page
 }

@@ -1,4 +1,4 @@
-//! What clients do: forge contexts, create siblings, overload nodes, and set short deadlines.
+//! Clients that forge contexts, create many siblings, overload nodes, and set short deadlines.
 
 use bytes::Bytes;
 use quorate_sim::{Options, clients::history::OpIndex, test_cluster::TestCluster};
@@ -6,7 +6,7 @@ use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;
 
-/// A context is valid only unchanged, and only for its key.
+/// A context is rejected if it was modified or belongs to another key.
 #[test]
 fn forged_context_is_rejected() {
     let mut cluster = TestCluster::new(50);
@@ -48,14 +48,13 @@ fn sibling_limit_rejects_only_writes_that_add_siblings() {
     };
     assert_eq!(rejected, ErrorCode::TooManySiblings);
     let all = cluster.get(a, KEY, 2);
-    assert_eq!(all.ops(), written, "none was dropped to make room");
+    assert_eq!(all.ops(), written, "no sibling was dropped");
     let (merged, response) = cluster.put(a, KEY, Some(all.context()));
     assert_eq!(response.ops(), [merged]);
     assert_eq!(cluster.get(a, KEY, 3).ops(), [merged]);
     cluster.finish();
 }
 
-/// A request that is refused for overload was not applied.
 #[test]
 fn write_rejected_as_overloaded_is_not_applied() {
     let mut options = Options::fault_free(46);
@@ -77,7 +76,7 @@ fn write_rejected_as_overloaded_is_not_applied() {
         .iter()
         .filter(|response| rejected(response.code()))
         .count();
-    assert!((1..20).contains(&count), "{count} were refused");
+    assert!((1..20).contains(&count), "{count} were rejected");
     cluster.wait(1_000);
     let live = cluster.get(a, KEY, 3).ops();
     for (op, response) in ops.iter().zip(&responses) {
@@ -86,8 +85,7 @@ fn write_rejected_as_overloaded_is_not_applied() {
     cluster.finish();
 }
 
-/// A write with a timeout of zero gets an answer, which says "not applied" only if
-/// that is true.
+/// A write with a zero timeout gets a response, which must not report "not applied" if it was applied.
 #[test]
 fn zero_timeout_write_reports_correct_outcome() {
     let mut options = Options::fault_free(47);
@@ -99,7 +97,7 @@ fn zero_timeout_write_reports_correct_outcome() {
     let written = cluster.world.record(a, KEY).is_some();
     match response.code() {
         None | Some(ErrorCode::UnknownOutcome) => {}
-        Some(_) => assert!(!written, "{op:?} was called not applied"),
+        Some(_) => assert!(!written, "{op:?} was reported as not applied"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Wrong clocks with last-write-wins, and values that expire.
+//! Last-write-wins under clock skew, and value expiry.
 
 use std::time::Duration;
 
@@ -37,9 +37,9 @@ fn lww_order_ignores_one_skewed_clock() {
     }
 }
 
-/// While all clocks are a day ahead, so are the last-write-wins timestamps. When the clocks
-/// are right again, only the keys written meanwhile keep such timestamps. They can be read and written as
-/// before, also without a context. Other keys get correct timestamps, also after a restart.
+/// While all clocks are a day ahead, so are the last-write-wins timestamps. After the clocks are corrected,
+/// only keys written meanwhile keep future timestamps, and they stay readable and writable even without a
+/// context. Other keys get correct timestamps, including after a restart.
 #[test]
 fn temporary_clock_jump_affects_only_keys_written_during_it() {
     let mut cluster = lww_cluster(63);
@@ -83,7 +83,7 @@ fn temporary_clock_jump_affects_only_keys_written_during_it() {
 }
 
 /// A node that has not compared its clock with others yet, for example because it started alone,
-/// refuses writes that need a last-write-wins timestamp.
+/// rejects writes that need a last-write-wins timestamp.
 #[test]
 fn lww_write_is_rejected_until_clock_is_compared_with_peers() {
     let mut cluster = lww_cluster(64);
@@ -100,8 +100,8 @@ fn lww_write_is_rejected_until_clock_is_compared_with_peers() {
     cluster.finish();
 }
 
-/// An expired value leaves a tombstone. So a replica that missed that value's write does
-/// not bring back older values, whether or not the other replicas have removed the expired value.
+/// An expired value leaves a tombstone, so a replica that missed the value's write cannot resurrect older
+/// values. This holds both before and after the other replicas remove the expired value.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn expiry_does_not_resurrect_overwritten_value() {
@@ -130,7 +130,7 @@ fn expiry_does_not_resurrect_overwritten_value() {
     }
 }
 
-/// The node may issue timestamps only after it has stored a bound for them.
+/// A node may issue timestamps only after persisting an upper bound for them, its timestamp lease.
 #[test]
 fn first_write_after_restart_waits_for_timestamp_lease() {
     let mut cluster = lww_cluster(70);
@@ -145,7 +145,7 @@ fn first_write_after_restart_waits_for_timestamp_lease() {
     cluster.finish();
 }
 
-/// The client may have given up on the delayed write, and written again through another node.
+/// The later write must win: the client may have abandoned the delayed one and written through another node.
 #[test]
 fn write_delayed_by_timestamp_lease_loses_to_later_write() {
     let mut options = Options::fault_free(71);

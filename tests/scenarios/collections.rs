@@ -1,4 +1,4 @@
-//! The work for a collection follows what is asked or what differs, not the size of the collection.
+//! The cost of a query or repair depends on the items requested or differing, not on the collection's size.
 
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ fn query_includes_items_missing_on_one_owner() {
     assert!(page.items.into_iter().map(|item| item.sort).eq(sorts));
 }
 
-/// Returns a collection whose first item is followed by deleted ones only, which fill many pages.
+/// Returns a cluster whose collection has one live item, followed by many pages of tombstones.
 fn with_drained_queue(mut options: Options) -> TestCluster {
     options.limits.query_records_max = 20;
     options.limits.tombstone_age = Duration::from_hours(1);
@@ -162,7 +162,7 @@ fn prefix_waiter_wakes_on_matching_item() {
     assert!(matches!(response, Some(Response::Query(_))), "{response:?}");
 }
 
-/// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.
+/// Waits up to half of `timeout_ms` for the first two items to change. Returns `None` if they do not.
 fn wait_for_change(
     cluster: &mut TestCluster,
     seen: &QueryReply,
@@ -210,7 +210,7 @@ fn waiter_gets_cursor_if_tombstone_scan_times_out() {
     assert!(part.cursor.is_some() && short.examined < part.examined);
 }
 
-/// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.
+/// Drops an item from one owner's disk, and waits until it is repaired. Calls `watch` every 100 ms.
 fn lose_until_repaired(
     cluster: &mut TestCluster,
     position: usize,
@@ -254,13 +254,13 @@ fn replicas_are_not_converged_while_merkle_leaf_backs_off() {
     cluster.finish();
 }
 
-/// The second repair gets ten times as long as the hang, and a rest by the whole hang would be twenty times.
+/// A backoff that counted the hang would last 20 times as long as the hang. The test allows only 10 times.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn hanging_read_during_leaf_scan_does_not_delay_next_repair() {
     let mut cluster = with_collection(Options::fault_free(6));
     let [victim, other, third] = [0, 1, 2].map(|position| cluster.owner(0, position));
-    // Only one pair is left, so no other comparison repairs what this one leaves alone.
+    // Leave only one pair of replicas, so that no other pair can do the repair while this one backs off.
     cluster.world.crash(third, None);
     cluster.world.events = Some(Vec::new());
     assert!(cluster.world.lose_record(victim, 300));
@@ -293,8 +293,8 @@ fn hanging_read_during_leaf_scan_does_not_delay_next_repair() {
     cluster.finish();
 }
 
-/// The leader of a comparison cuts its own records into chunks. So each owner in turn lacks an item, and also
-/// the last one, which lies behind all chunks.
+/// The node that leads a comparison derives the subranges from its own records. Each owner in turn therefore
+/// loses a middle item, and the last item, which lies beyond all of that owner's subranges.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn missing_item_is_repaired_without_listing_whole_collection() {

@@ -1,4 +1,4 @@
-//! The ends of counters, and their shards in partial network partitions.
+//! Counter expiry and deletion, and the number of counter shards in partial network partitions.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ impl CounterFixture {
         }
     }
 
-    /// Sends a write that must succeed, and leaves the time to deliver its hints.
+    /// Sends a write that must succeed, and waits for its hints to be delivered.
     fn write(&mut self, node: usize, request: Request) -> WriteReply {
         let response = self.cluster.request(node, request, 5_000);
         let Some(Response::Written(reply)) = response else {
@@ -147,7 +147,7 @@ impl CounterFixture {
             .map_or(0, |counter| counter.shards.len())
     }
 
-    /// Cuts the links between two groups, and waits until they have noticed.
+    /// Cuts the links between two groups of nodes, and waits until the nodes detect it.
     fn cut_links(&mut self, some: &[usize], others: &[usize]) {
         for one in some {
             for other in others {
@@ -163,7 +163,7 @@ impl CounterFixture {
         self.cluster.wait(10_000);
     }
 
-    /// Lets the fallbacks count 1 while they reach no owner, and deliver their hints.
+    /// Increments on the fallbacks while all owners are unreachable, then heals and waits for handoff.
     fn increment_on_fallbacks(&mut self) {
         self.cut_links(&self.fallbacks.clone(), &self.owners.clone());
         assert_eq!(self.add(self.fallbacks[0], 1).primaries, 0);
@@ -234,7 +234,7 @@ fn only_creating_increment_may_set_counter_expiry() {
 #[test]
 fn fallback_forwards_increment_to_reachable_owner() {
     let mut hits = CounterFixture::new(0);
-    // The first fallback counts by itself when it is cut off. The second one asks the first.
+    // Cut off from the owners, the first fallback increments locally, but the second forwards to the first.
     let mut sums = Vec::new();
     for node in hits.fallbacks.clone() {
         hits.cut_links(&[node], &hits.owners.clone());
@@ -267,11 +267,11 @@ fn hints_stored_on_fallback_add_no_counter_shards() {
     for _ in 0..10 {
         assert!(hits.add(owners[0], 1).hinted > 0);
         hits.add(owners[1], 1);
-        // The fallbacks deliver their hints, so the next ones arrive where nothing is stored.
+        // Wait for handoff, so that the next hints reach fallbacks that no longer store the counter.
         hits.cluster.wait(3_000);
     }
-    // Two owners and one fallback have counted. After the network partition, a fold would hide any empty
-    // shards.
+    // Two owners and one fallback have coordinated increments. Check before healing, because counter
+    // compaction would then hide any empty shards.
     assert_eq!(hits.shard_count(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));

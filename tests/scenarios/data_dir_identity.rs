@@ -1,4 +1,4 @@
-//! Data directories that are lost, restored or copied: which identity their node gets.
+//! The identity that a node assumes when its data directory is lost, rolled back or cloned.
 
 use quorate_core::storage::{
     Table,
@@ -16,7 +16,7 @@ fn uuid(world: &World, node: usize) -> NodeUuid {
         .disk
         .synced(Table::Meta, META_IDENTITY_KEY);
     let identity = Identity::from_bytes(&stored.expect("every directory has one"));
-    identity.expect("it is sound").uuid
+    identity.expect("it is intact").uuid
 }
 
 fn is_uuid_in_ring(world: &World, node: usize) -> bool {
@@ -24,8 +24,8 @@ fn is_uuid_in_ring(world: &World, node: usize) -> bool {
     world.rings.newest().directory(id) == Some(uuid(world, node))
 }
 
-/// A member with an empty data directory takes part in writes at once, but in
-/// reads only when it holds again what the other owners hold.
+/// A member with an empty data directory counts towards write quorums immediately, but towards read quorums
+/// only after it has refetched its data from the other owners.
 #[test]
 fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     let mut cluster = TestCluster::new(39);
@@ -45,12 +45,12 @@ fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     assert_ne!(uuid(&cluster.world, b), before);
     assert!(
         !is_uuid_in_ring(&cluster.world, b),
-        "one owner has not told it what it holds"
+        "the rebuild waits for the isolated owner"
     );
     assert_eq!(
         cluster.get(a, KEY, 2).code(),
         Some(ErrorCode::Unavailable),
-        "one replica is away, one does not count"
+        "one replica is isolated, and one is rebuilding"
     );
     let seen = cluster.get(a, KEY, 1).context();
     let (second, response) = cluster.put(a, KEY, Some(seen));
@@ -63,8 +63,8 @@ fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     cluster.finish();
 }
 
-/// A data directory that is restored to an earlier state gets a new UUID, so
-/// that its node mints no dot twice. The node keeps the restored records, and merges them as usual.
+/// A data directory that is restored to an earlier state gets a new UUID, so that its node never reuses a
+/// dot. The node keeps the restored records, and merges them as usual.
 #[test]
 fn rolled_back_data_dir_reuses_no_dot() {
     let mut cluster = TestCluster::new(48);
@@ -111,9 +111,8 @@ fn cloned_data_dir_gets_new_uuid() {
     cluster.finish();
 }
 
-/// A member was away while another node replaced its lost data directory. The
-/// member hears of the new directory only from that node, after that node has restarted. The member
-/// must accept the new directory, and count that node's acknowledgements.
+/// Node `c` is isolated while node `b` replaces its lost data directory and restarts. Then `c` learns of the
+/// new directory only from `b` itself. It must accept the directory, and count acknowledgements from `b`.
 #[test]
 fn reopened_new_data_dir_is_accepted_by_returning_member() {
     let mut cluster = TestCluster::new(390);
@@ -143,8 +142,8 @@ fn reopened_new_data_dir_is_accepted_by_returning_member() {
     cluster.finish();
 }
 
-/// A node learns from the others that they know a later state (incarnation) of its data directory. It must
-/// then give the directory a new UUID.
+/// When a node's peers report a later incarnation of its data directory, the node must treat the directory as
+/// rolled back and give it a new UUID.
 #[test]
 fn rollback_of_isolated_node_is_detected_after_heal() {
     let mut cluster = TestCluster::new(77);
@@ -160,12 +159,12 @@ fn rollback_of_isolated_node_is_detected_after_heal() {
     cluster.world.isolate(a);
     cluster.world.start(a);
     cluster.wait(5_000);
-    assert_eq!(uuid(&cluster.world, a), before, "nobody could tell it");
+    assert_eq!(uuid(&cluster.world, a), before, "it is still isolated");
     cluster.world.network.restore_links();
     let read = cluster.get(b, KEY, 2).ops();
     assert!(
         read.contains(&second),
-        "a copy of nobody known counts for nothing"
+        "an unregistered directory does not count towards the quorum"
     );
     cluster.wait(20_000);
     assert_ne!(uuid(&cluster.world, a), before);
@@ -173,7 +172,7 @@ fn rollback_of_isolated_node_is_detected_after_heal() {
     cluster.finish();
 }
 
-/// A node that has lost its data directory does not vote, and the majority's earlier decisions remain.
+/// A wiped node does not vote on the configuration, so the majority's earlier decisions are preserved.
 #[test]
 fn wiping_each_node_in_turn_loses_no_data() {
     let mut cluster = TestCluster::new(78);

@@ -1,4 +1,4 @@
-//! A write sends what is new: deltas, and whole records for replicas that lack their base.
+//! Writes are replicated as deltas. A replica that lacks a delta's base version gets the full record.
 
 use bytes::Bytes;
 use quorate_core::storage::{Table, format};
@@ -19,7 +19,7 @@ fn owners(cluster: &TestCluster) -> [usize; 3] {
     [0, 1, 2].map(|position| cluster.owner(KEY, position))
 }
 
-/// Runs `action`, and counts the writes to replicas until these have answered.
+/// Runs `action`, waits for replication to finish, and counts the writes sent to replicas.
 fn count_writes<T>(
     cluster: &mut TestCluster,
     action: impl FnOnce(&mut TestCluster) -> T,
@@ -31,7 +31,7 @@ fn count_writes<T>(
     (result, cluster.world.delta_counts)
 }
 
-/// Returns the numbers of deltas, of missing bases, and of whole records.
+/// Returns the counts of deltas sent, deltas whose base was missing, and full records sent.
 const fn counts_by_kind(writes: DeltaCounts) -> [u64; 3] {
     [writes.delta, writes.base_missing, writes.full_records]
 }
@@ -55,7 +55,7 @@ fn replicas_agree(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 fn delta_for_small_sibling_omits_large_sibling() {
     let mut cluster = TestCluster::new(1);
     let [a, ..] = owners(&cluster);
@@ -75,7 +75,7 @@ fn delta_for_small_sibling_omits_large_sibling() {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn replicated_bytes_do_not_grow_with_key_history() {
     let mut cluster = TestCluster::new(2);
@@ -83,7 +83,7 @@ fn replicated_bytes_do_not_grow_with_key_history() {
     let mut seen = None;
     for (before, expected) in [(1, [0, 0, 2]), (62, [2, 0, 0]), (1_000, [2, 0, 0])] {
         seen = overwrite(&mut cluster, a, seen, before);
-        // A compaction of the key may fall into the time of one put, and sends the whole record.
+        // Use the cheaper of two puts, because one may coincide with a compaction that sends the full record.
         let two = [(); 2].map(|()| {
             let writes;
             (seen, writes) = count_writes(&mut cluster, |cluster| {
@@ -111,10 +111,10 @@ fn replicated_bytes_do_not_grow_with_key_history() {
     cluster.finish();
 }
 
-/// Returns a busy key whose third owner is cut off and has missed the last writes, and the last context.
+/// Overwrites `KEY` many times, isolating its third owner before the last writes. Returns the last context.
 fn with_stale_replica(seed: u64) -> (TestCluster, Option<ReadContext>) {
     let mut options = Options::fault_free(seed);
-    // A retry sends whole records, which the tests would count.
+    // Disable retries, which send full records and would distort the counts.
     options.workload.retry_after_ack = 0;
     let mut cluster = TestCluster::with_options(options);
     let [a, _, c] = owners(&cluster);
@@ -167,7 +167,7 @@ fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     let [a, b, c] = owners(&cluster);
     cluster.world.isolate(c);
     cluster.put_large(a, KEY, None, LARGE_BYTES);
-    // Only the third owner applies this write. Somebody reads it there, and replaces it at the first.
+    // Only the isolated owner `c` applies this write. A client reads it there, and replaces it through `a`.
     let replaced = cluster.prepare_write(KEY, false, None, Condition::None);
     cluster.start_write(c, replaced);
     cluster.wait(50);
@@ -183,12 +183,12 @@ fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     assert_eq!(
         cluster.world.history.op(replaced).dots.len(),
         1,
-        "minted once"
+        "only one dot is allocated"
     );
     cluster.finish();
 }
 
-/// A strong counter, and the owner that proposes its increments.
+/// A counter in a strong bucket, and its owners. The first owner proposes the increments.
 struct StrongCounter {
     cluster: TestCluster,
     owners: Vec<usize>,
@@ -212,7 +212,7 @@ impl StrongCounter {
         }
     }
 
-    /// Adds one `times` times, and counts what that sends.
+    /// Increments the counter `times` times, and counts the resulting writes to replicas.
     fn measure_increments(&mut self, times: usize) -> DeltaCounts {
         self.cluster.world.delta_counts = DeltaCounts::default();
         for _ in 0..times {
@@ -237,7 +237,7 @@ impl StrongCounter {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 fn strong_write_delta_contains_only_new_operations() {
     let mut cluster = TestCluster::new(6);
     cluster.fill_bucket(0, STRONG_BUCKET, 3, 0);
@@ -277,7 +277,7 @@ fn strong_write_delta_contains_only_new_operations() {
     assert_eq!(
         counter.increment(c, 103),
         Some(103),
-        "a retry gets its first answer"
+        "a retry gets the original response"
     );
 
     counter.cluster.world.digest_counts = DigestCounts::default();
@@ -345,7 +345,7 @@ fn in_flight_write_restores_lost_chunks() {
     assert!(cluster.world.processes[a].disk.corrupt_chunk(&key));
     cluster.world.lose_block(a, KEY);
     cluster.world.processes[a].disk.set_slow(false);
-    // No other replica can repair the record.
+    // Isolate the node, so that no other replica can repair the record.
     cluster.world.isolate(a);
     cluster.await_result(serial);
     cluster.wait(1_000);

@@ -1,4 +1,4 @@
-//! Faults of disks: damaged, lost and misplaced records, no space, and truncated journals.
+//! Disk faults: corrupt, lost and misdirected records, full disks, and truncated journals.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use quorate_wire::ErrorCode;
 
 const KEY: u32 = 0;
 
-/// After a clean restart, everything acknowledged is there.
 #[test]
 fn restart_keeps_acked_writes() {
     let mut cluster = TestCluster::new(24);
@@ -23,7 +22,6 @@ fn restart_keeps_acked_writes() {
     cluster.finish();
 }
 
-/// A node sends no damaged data, neither to clients nor to replicas.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn corrupt_bytes_are_neither_served_nor_replicated() {
@@ -46,7 +44,7 @@ fn corrupt_bytes_are_neither_served_nor_replicated() {
     }
 }
 
-/// A record that was lost with its block comes back without any request, although it is still cached.
+/// A record in a lost block is refetched without a client request, even though it is still cached.
 #[test]
 fn lost_block_is_refetched_from_other_replicas() {
     let mut cluster = TestCluster::new(260);
@@ -116,7 +114,7 @@ fn block_lost_again_during_refill_is_refetched() {
     cluster.finish();
 }
 
-/// The checksum includes the key, so the record of another key counts as damaged.
+/// The checksum covers the key, so a record stored under the wrong key is detected as corrupt.
 #[test]
 fn misdirected_record_is_detected_as_corrupt() {
     let mut cluster = TestCluster::new(27);
@@ -132,7 +130,7 @@ fn misdirected_record_is_detected_as_corrupt() {
     cluster.finish();
 }
 
-/// A node with a full disk refuses writes but answers reads, and mints no dot twice.
+/// A node with a full disk rejects writes but serves reads, and never reuses a dot.
 #[test]
 fn full_disk_serves_reads_and_reuses_no_dot() {
     let mut cluster = TestCluster::new(28);
@@ -152,7 +150,7 @@ fn full_disk_serves_reads_and_reuses_no_dot() {
     cluster.finish();
 }
 
-/// A replica that accepts no repair does not fail reads that the other two can answer.
+/// A replica that rejects read repair must not fail reads that the other two replicas can serve.
 #[test]
 fn reads_succeed_when_full_replica_rejects_read_repair() {
     let mut cluster = TestCluster::new(281);
@@ -173,8 +171,8 @@ fn reads_succeed_when_full_replica_rejects_read_repair() {
     cluster.finish();
 }
 
-/// All siblings together may be larger than any value. They can be read, repaired, moved and
-/// merged.
+/// A key's siblings may together exceed the value size limit. They must still be read, repaired, transferred
+/// and merged.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn large_sibling_set_can_be_read_repaired_and_merged() {
@@ -190,13 +188,12 @@ fn large_sibling_set_can_be_read_repaired_and_merged() {
     cluster.world.network.restore_links();
     cluster.wait(8_000);
     let all = cluster.get(c, KEY, 1);
-    assert_eq!(all.ops(), ops, "the comparison has brought them");
+    assert_eq!(all.ops(), ops, "anti-entropy has copied them");
     let (merged, _) = cluster.put_large(b, KEY, Some(all.context()), 1 << 20);
     assert_eq!(cluster.get(a, KEY, 3).ops(), [merged]);
     cluster.finish();
 }
 
-/// When all disks are full, nothing is acknowledged.
 #[test]
 fn write_is_not_acked_when_all_disks_are_full() {
     let mut cluster = TestCluster::new(29);
@@ -216,8 +213,8 @@ fn write_is_not_acked_when_all_disks_are_full() {
     cluster.finish();
 }
 
-/// A truncated journal is not a complete one. The node knows that it has lost
-/// synced writes, and counts for no read until it is rebuilt.
+/// Corruption in the middle of the journal must not be mistaken for its end. The node detects that it has
+/// lost synced writes, and is excluded from read quorums until it is rebuilt.
 #[test]
 fn mid_journal_corruption_triggers_rebuild() {
     let mut cluster = TestCluster::new(23);
@@ -234,7 +231,7 @@ fn mid_journal_corruption_triggers_rebuild() {
     assert_eq!(
         cluster.get(a, KEY, 2).code(),
         Some(ErrorCode::Unavailable),
-        "one replica is away, one does not count"
+        "one replica is isolated, and one is rebuilding"
     );
     cluster.world.network.restore_links();
     cluster.wait(10_000);
@@ -243,8 +240,8 @@ fn mid_journal_corruption_triggers_rebuild() {
     cluster.finish();
 }
 
-/// A node must not repair a damaged record from other replicas' answers if the
-/// record was written and damaged again after the node asked them.
+/// A node must not repair a corrupt record from other replicas' responses if the record was rewritten and
+/// corrupted again after the node requested them.
 #[test]
 fn recovery_ignores_responses_from_before_second_corruption() {
     let mut options = Options::fault_free(26);
@@ -257,8 +254,7 @@ fn recovery_ignores_responses_from_before_second_corruption() {
     cluster.wait(1_000);
     cluster.world.isolate(c);
     assert!(cluster.world.corrupt(a, KEY), "the record was there");
-    // This read makes node `a` ask the other replicas for its damaged record. Node `b` answers, and `c` does
-    // not.
+    // This read makes node `a` request its corrupt record from the other replicas. Only `b` responds.
     cluster.get(a, KEY, 1);
     let seen = cluster.get(b, KEY, 1).context();
     let (second, response) = cluster.put(b, KEY, Some(seen));
@@ -280,8 +276,8 @@ fn recovery_ignores_responses_from_before_second_corruption() {
     cluster.finish();
 }
 
-/// A replica's disk returns to an older state in a part of the token space, and its Merkle
-/// trees do not. The audit of the trees finds that, and a comparison repairs it, without any read.
+/// Some of a replica's records roll back on disk, but its Merkle trees do not. The scrub detects the
+/// mismatch, and anti-entropy repairs the records without any client read.
 #[test]
 fn rolled_back_records_are_detected_and_repaired() {
     let mut options = Options::fault_free(329);
@@ -323,8 +319,8 @@ fn rolled_back_records_are_detected_and_repaired() {
     cluster.finish();
 }
 
-/// Two of three copies are damaged before either damage is found. Each damaged
-/// replica counts for reads again once it has heard from all other replicas.
+/// Two of three copies are corrupted before either corruption is detected. Each corrupt replica counts
+/// towards read quorums again once all other replicas have responded to its recovery request.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn two_corrupt_replicas_recover_from_third() {
@@ -339,13 +335,13 @@ fn two_corrupt_replicas_recover_from_third() {
         cluster.wait(30_000);
         cluster.world.isolate(c);
         let response = cluster.get(a, KEY, 2);
-        assert_eq!(response.ops(), [op], "A and B have asked all there are");
+        assert_eq!(response.ops(), [op], "A and B have recovered");
         cluster.finish();
     }
 }
 
-/// Two of three copies are damaged, and the third was never written. No replica knows the
-/// lost value, so the key must not count as absent. A new write makes the key readable again.
+/// Two of three copies are corrupt, and the third was never written. No replica has the lost value, but the
+/// key must not be reported as absent. A new write makes the key readable again.
 #[test]
 fn key_with_all_copies_corrupt_is_unavailable_not_absent() {
     let mut options = Options::fault_free(268);
@@ -363,16 +359,15 @@ fn key_with_all_copies_corrupt_is_unavailable_not_absent() {
     assert_eq!(code, Some(ErrorCode::Unavailable), "one copy is no quorum");
     cluster.put(c, KEY, None);
     cluster.wait(30_000);
-    // The scenario ends without the final checks: all copies of the first put, which was
-    // acknowledged, are gone.
+    // Skip `TestCluster::finish`, whose checks would fail because the acknowledged first put is really lost.
     for node in [a, b, c] {
         let record = cluster.world.record(node, KEY).expect("the second put");
         assert!(!record.suspect, "n{} counts for the key again", node + 1);
     }
 }
 
-/// Two of three copies are damaged. A damaged replica does not count for reads
-/// until it has heard from all other replicas.
+/// Two of three copies are corrupt. A corrupt replica is excluded from read quorums until all other replicas
+/// have responded to its recovery request.
 #[test]
 fn corrupt_replica_recovery_waits_for_unreachable_replica() {
     let mut options = Options::fault_free(264);
@@ -390,7 +385,7 @@ fn corrupt_replica_recovery_waits_for_unreachable_replica() {
     assert_eq!(
         response.code(),
         Some(ErrorCode::Unavailable),
-        "B is not heard"
+        "B is unreachable"
     );
     cluster.world.network.restore_links();
     cluster.wait(30_000);
@@ -399,7 +394,7 @@ fn corrupt_replica_recovery_waits_for_unreachable_replica() {
     cluster.finish();
 }
 
-/// No write repairs a key that never existed, so the node must stop tracking it when the gap closes.
+/// A key that never existed gets no repair write, so the end of the refill must clear its corrupt state.
 #[test]
 fn absent_key_stops_counting_as_corrupt_after_refill() {
     let mut cluster = TestCluster::new(262);

@@ -27,7 +27,7 @@ struct DocumentFixture {
     last_op_id: u128,
 }
 
-/// Returns the document in an answer, or null, and its conflicts.
+/// Returns the document in a response (null if absent) and its conflicts.
 fn value_and_conflicts(siblings: &[Version]) -> (Value, Value) {
     let parse = |text: &Bytes| serde_json::from_slice::<Value>(text).expect("JSON");
     assert!(siblings.len() < 2, "{siblings:?}");
@@ -73,7 +73,7 @@ impl DocumentFixture {
             BucketChange::CreateIndex(index),
         ] {
             let serial = cluster.start_bucket(0, change.for_bucket(BUCKET));
-            cluster.await_bucket(serial).expect("the cluster is calm");
+            cluster.await_bucket(serial).expect("there are no faults");
         }
         cluster.wait(3_000);
         Self {
@@ -113,10 +113,10 @@ impl DocumentFixture {
     fn call(&mut self, node: usize, request: Request) -> Response {
         self.cluster
             .request(node, request, TIMEOUT_MS)
-            .expect("an answer")
+            .expect("a response")
     }
 
-    /// Returns a patch, or for null a delete. It is dated after all earlier ones.
+    /// Builds a patch request, or a delete if `patch` is null. Advances time, so that it is the newest write.
     fn request(&mut self, patch: Value) -> WriteRequest {
         self.last_op_id += 1;
         self.cluster.wait(50);
@@ -147,7 +147,7 @@ impl DocumentFixture {
         assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
 
-    /// Sends a patch, and returns its retry.
+    /// Sends a patch, and returns a copy of the request marked as a retry.
     #[track_caller]
     fn patch(&mut self, node: usize, patch: Value) -> WriteRequest {
         let write = self.request(patch);
@@ -177,7 +177,7 @@ impl DocumentFixture {
         got
     }
 
-    /// Asserts what every node answers.
+    /// Asserts that every node returns this document and these conflicts.
     #[track_caller]
     fn assert_value(&mut self, document: Value, conflicts: Value) {
         let expected = (document, conflicts);
@@ -402,7 +402,7 @@ fn index_follows_winning_field_value() {
     assert!(fixture.is_indexed(EU, "Bergen"));
     fixture.heal();
     assert!(fixture.is_indexed(EU, "Oslo") && !fixture.is_indexed(EU, "Bergen"));
-    // This removal has not seen the conflict, which is shown from now on.
+    // The context covers only "Oslo", so removing the field makes the concurrent "Bergen" its value.
     fixture.put(US, json!({}), context);
     assert!(fixture.is_indexed(US, "Bergen") && !fixture.is_indexed(US, "Oslo"));
 }

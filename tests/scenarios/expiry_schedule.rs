@@ -1,4 +1,4 @@
-//! Housekeeping follows the table of due work. The scrub rests in all these stories.
+//! Expiry and garbage collection are driven by the `DueWork` table. The scrub is idle in these scenarios.
 
 use std::{ops::Range, time::Duration};
 
@@ -22,7 +22,7 @@ fn cluster_with_bucket(seed: u64, mode: Mode) -> TestCluster {
     options.anti_entropy.interval = Duration::from_hours(1);
     options.limits.tombstone_age = Duration::from_secs(20);
     options.limits.gc_interval = Duration::from_secs(5);
-    // Pages have eight rows.
+    // This limits each scan of the `DueWork` table to eight rows.
     options.limits.replica_keys_max = 64;
     let mut cluster = TestCluster::with_options(options);
     let options = BucketOptions {
@@ -100,7 +100,7 @@ fn expiry_and_gc_read_only_due_records() {
         after - before
     );
     cluster.wait(70_000);
-    assert_eq!(values_read(&cluster), after, "at rest");
+    assert_eq!(values_read(&cluster), after, "idle nodes read nothing");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Waiters, and consumers of a feed at the moments that few seeds reach.
+//! Waiters and feed consumers, under timings that random simulator runs rarely produce.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn wait_request(cluster: &TestCluster, bucket: &str, unless: Option<Bytes>) -> R
     }))
 }
 
-/// The write lands at every moment between a waiter's request and its first read.
+/// Varies the timing of a write across the window between a waiter's request and its first read.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn waiter_racing_with_write_wakes_promptly() {
@@ -120,7 +120,7 @@ fn read_page(
     Ok(page)
 }
 
-/// Returns the cursor after a snapshot of one key.
+/// Writes one key, reads the feed's initial snapshot, and returns the cursor that follows it.
 fn snapshot_cursor(cluster: &mut TestCluster) -> Bytes {
     cluster.put(cluster.owner(KEY, 0), KEY, None);
     cluster.wait(100);
@@ -243,7 +243,7 @@ fn feed_follows_log_of_high_latency_member() {
     let mut cluster = with_long_timeouts(8, HOUR_MS);
     let mut cursor = snapshot_cursor(&mut cluster);
     cluster.world.network.slow_down(Some(4), 100);
-    // The nodes learn how far it is.
+    // These requests let the nodes measure the slow member's latency.
     for key in 0..40 {
         cluster.get(0, key % 3, 3);
         cursor = read_page(&mut cluster, 0, &cursor).unwrap().cursor;
@@ -315,7 +315,7 @@ fn cut_links(cluster: &mut TestCluster, one: usize, others: &[usize]) {
     }
 }
 
-/// Reads this many pages. Returns the number of values in the last change.
+/// Reads `pages` feed pages, advancing `cursor`. Returns the sibling count of the last change, if any.
 fn read_pages(
     cluster: &mut TestCluster,
     node: usize,
@@ -325,7 +325,7 @@ fn read_pages(
     let mut values = None;
     for _ in 0..pages {
         let Ok(next) = read_page(cluster, node, cursor) else {
-            panic!("the feed goes on")
+            panic!("the feed request failed")
         };
         values = next
             .changes
@@ -337,7 +337,7 @@ fn read_pages(
     values
 }
 
-/// The one owner that is left takes writes, so the cursor moves although the feed cannot become current.
+/// The remaining owner still stores writes, so the cursor advances although the feed cannot catch up.
 #[test]
 fn feed_stalls_while_any_key_lacks_majority() {
     let mut cluster = with_long_timeouts(17, HOUR_MS);
@@ -362,7 +362,7 @@ fn feed_stalls_while_any_key_lacks_majority() {
     cluster.world.start(b);
     cluster.world.start(c);
     cluster.wait(20_000);
-    // A page that is too short to be current is not stalled.
+    // A page that is cut short by `limit` is not current, but must not be reported as stalled.
     let short = Request::Feed(FeedRequest {
         limit: 1,
         ..feed_request(&Bytes::new())
@@ -384,7 +384,7 @@ fn isolated_node_rejects_feed_and_wait_requests() {
     let rest: Vec<usize> = (0..5).filter(|node| *node != alone).collect();
     cut_links(&mut cluster, alone, &rest);
     cluster.put(other, KEY, None);
-    // The first page comes before the node has noticed the network partition.
+    // Request a page both before and after the node detects the network partition.
     for _ in 0..2 {
         assert_eq!(
             read_page(&mut cluster, alone, &cursor),
@@ -429,7 +429,7 @@ fn isolated_node_rejects_feed_and_wait_requests() {
     ));
 }
 
-/// Only one owner rings, and the old answer of another one arrives after that.
+/// Only one owner notifies the waiter of the write, and another owner's stale read response arrives later.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn notification_during_waiter_read_is_not_lost() {
@@ -451,7 +451,7 @@ fn notification_during_waiter_read_is_not_lost() {
     }
 }
 
-/// The link of the only owner with the write is clogged at every moment of a page.
+/// Only one owner has the write. Each iteration stalls its link at a different point of the feed request.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn feed_reads_changed_key_from_owner_that_logged_it() {
@@ -471,7 +471,7 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
         let Some(CallOutcome::Response(response, _)) =
             cluster.world.outcomes.as_ref().unwrap().get(&serial)
         else {
-            panic!("the page is answered");
+            panic!("the feed request got no response");
         };
         let Response::Feed(mut first) = (**response).clone() else {
             panic!("{response:?}")
@@ -485,7 +485,7 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
     }
 }
 
-/// The new directory has restarted less often than the old one, and is the only one in reach with the write.
+/// The rebuilt node's restart count is lower than before, and no other reachable replica has the write.
 #[test]
 fn feed_reads_log_of_rebuilt_node_from_start() {
     let mut cluster = with_long_timeouts(12, HOUR_MS);
@@ -607,7 +607,7 @@ fn cursor_does_not_skip_unsynced_write() {
     }
 }
 
-/// One owner has removed an expired value, and the others still hold it. Each page reads another pair.
+/// One owner has removed an expired value, and two still store it. The two pages read different owners.
 #[test]
 fn feed_does_not_resurrect_expired_value() {
     let mut cluster = with_long_timeouts(18, HOUR_MS);
@@ -640,8 +640,8 @@ fn feed_does_not_resurrect_expired_value() {
     assert!(next.current && next.changes.is_empty(), "{next:?}");
 }
 
-/// The network partition is too short for the node to notice. So only the renewal of its watchers can tell
-/// the waiter.
+/// A network partition that is too brief to detect drops the notification. The waiter can then discover the
+/// write only when it renews its watchers.
 #[test]
 fn long_wait_renews_watchers_and_detects_lost_notification() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {

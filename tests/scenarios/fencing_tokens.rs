@@ -1,4 +1,4 @@
-//! Fencing tokens rise, and saved tags and cursors do not match, where the history of a bucket breaks.
+//! After data loss or bucket recreation, fencing tokens still increase, and old tags and cursors are invalid.
 
 use bytes::Bytes;
 use quorate_ring::{Phase, Placement, Token};
@@ -40,7 +40,7 @@ fn next_token(cluster: &mut TestCluster, node: usize) -> u64 {
     put(cluster, node).version.expect("the key is strong")
 }
 
-/// Returns a cluster with a strong bucket of `n` replicas, and its nodes, the owners of the key first.
+/// Returns a cluster with a strong bucket of `n` replicas, and its node indexes with the key's owners first.
 fn with_replicas(n: u8) -> (TestCluster, Vec<usize>) {
     let mut cluster = TestCluster::new(57);
     cluster.fill_bucket(0, BUCKET, n, 0);
@@ -76,7 +76,7 @@ fn fencing_tokens_increase_after_home_site_loss() {
     cluster
         .world
         .heal_and_check()
-        .expect("the site is given up");
+        .expect("the site is removed");
     let next = next_token(&mut cluster, 3);
     assert!(4 < next && next < 1 << 53, "{next}");
     assert_eq!(next_token(&mut cluster, 3), next + 1);
@@ -85,7 +85,7 @@ fn fencing_tokens_increase_after_home_site_loss() {
 #[test]
 fn fencing_tokens_increase_after_majority_rebuild() {
     let (mut cluster, nodes) = with_replicas(3);
-    // The survivor gets an old version. A key that it lacks would begin above the GC epoch anyway.
+    // Give the survivor an old version. Without one, the key would restart above the GC epoch anyway.
     next_token(&mut cluster, nodes[2]);
     cluster.wait(100);
     cluster.world.crash(nodes[2], None);
@@ -180,7 +180,7 @@ fn recreated_bucket_matches_no_old_cursor_context_or_version() {
 fn owner_that_missed_bucket_drop_does_not_reuse_old_versions() {
     let (mut cluster, nodes) = with_replicas(1);
     let before = next_token(&mut cluster, nodes[0]);
-    // On a full disk, the owner cannot adopt a configuration.
+    // A full disk keeps the owner from storing new configurations, so it misses the drop.
     cluster.world.processes[nodes[0]].disk.set_full(true);
     for change in [
         BucketChange::Drop,

@@ -1,4 +1,4 @@
-//! Deletes that stay deleted: which tombstones are garbage-collected, and what arrives late.
+//! Tombstone garbage collection: when tombstones are purged, and that late messages resurrect no values.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use quorate_wire::{
 
 const KEY: u32 = 0;
 
-/// Returns a simulated cluster that collects tombstones as soon as all owners agree.
+/// Returns a simulated cluster that purges tombstones as soon as all owners agree.
 pub(super) fn eager_gc_cluster(seed: u64) -> TestCluster {
     TestCluster::with_options(eager_gc_options(seed))
 }
@@ -79,7 +79,7 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
     assert_eq!(
         copy_count(&cluster),
         3,
-        "the one that is down holds the value"
+        "the owner that is down still has the value"
     );
     cluster.world.start(c);
     cluster.wait(20_000);
@@ -113,7 +113,7 @@ fn gc_waits_for_down_non_owner() {
     cluster.finish();
 }
 
-/// The slow owner still has the tombstone when the others have none, and may give it back to them.
+/// The slow owner still has the tombstone after the others have purged it, and may replicate it back to them.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn deleted_key_stays_hidden_while_slow_disk_purges_tombstone() {
@@ -149,8 +149,7 @@ fn deleted_key_stays_hidden_while_slow_disk_purges_tombstone() {
     }
 }
 
-/// A key is garbage-collected and created again. Then a message from before the
-/// collection arrives.
+/// A key's tombstone is purged, and the key is recreated. Then a message sent before the purge arrives.
 #[test]
 fn late_message_after_gc_does_not_resurrect_value() {
     let mut cluster = eager_gc_cluster(333);
@@ -181,17 +180,17 @@ fn late_message_after_gc_does_not_resurrect_value() {
         cluster.wait(1_000);
     };
     late(&mut cluster, b);
-    assert_eq!(copy_count(&cluster), 0, "nobody takes it in");
+    assert_eq!(copy_count(&cluster), 0, "the old record is rejected");
     let (new, _) = cluster.put(b, KEY, None);
     late(&mut cluster, a);
     assert_eq!(cluster.get(a, KEY, 3).ops(), [new]);
-    // A context from before the garbage collection replaces only what it has seen.
+    // A context from before the purge must not replace the new value.
     let (second, response) = cluster.put(a, KEY, Some(seen));
     assert_eq!(response.ops(), [new, second]);
     cluster.finish();
 }
 
-/// The commit of a garbage collection reaches only one owner. The others collect the tombstone later.
+/// The commit of a garbage collection round reaches only one owner. The others purge the tombstone later.
 #[test]
 fn partially_committed_gc_completes_later() {
     let mut cluster = eager_gc_cluster(334);
@@ -213,7 +212,7 @@ fn partially_committed_gc_completes_later() {
     cluster.finish();
 }
 
-/// A write that arrives while the key's tombstone is being collected is not lost.
+/// A write that arrives while the key's tombstone is being purged is not lost.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_concurrent_with_gc_survives() {
@@ -314,7 +313,7 @@ fn gc_waits_for_former_member_with_hint() {
     let digest = cluster.plan_digest(a).expect("a plan");
     cluster
         .ring_request(a, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(10_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
@@ -322,7 +321,7 @@ fn gc_waits_for_former_member_with_hint() {
     cluster.delete(b, KEY, seen);
     cluster.wait(30_000);
     assert!(cluster.world.hints_of(leaver, KEY).next().is_some());
-    assert_eq!(copy_count(&cluster), 3, "the one who left is waited for");
+    assert_eq!(copy_count(&cluster), 3, "GC waits for the former member");
     cut(&mut cluster, leaver, false);
     cluster.wait(60_000);
     assert_eq!(copy_count(&cluster), 0);
@@ -380,7 +379,7 @@ fn strong_versions_above_floor_keep_increasing_across_gc() {
     }
 }
 
-/// A node that has missed the removal takes the dead node for one that has left, and tells the others so.
+/// A node that missed a dead member's removal reports that member to its peers as having left normally.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_ignores_dead_node_whose_removal_one_member_missed() {
@@ -396,7 +395,7 @@ fn gc_ignores_dead_node_whose_removal_one_member_missed() {
         let digest = cluster.stage(0, &[change]);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait(30_000);
     }
     cluster.world.start(away);

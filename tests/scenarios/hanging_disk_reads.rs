@@ -1,4 +1,4 @@
-//! Disks whose reads hang, while their writes go on.
+//! Disks whose reads hang while writes still succeed.
 
 use quorate_sim::test_cluster::{RequestResult, TestCluster};
 use quorate_wire::{Condition, KeysRequest, Request};
@@ -34,7 +34,7 @@ fn node_with_hanging_reads_serves_from_other_replicas() {
     cluster.finish();
 }
 
-/// While the disk reads of all replicas hang, a write waits and is not refused. It is applied once, although
+/// While the disk reads of all replicas hang, a write waits and is not rejected. It is applied once, although
 /// it has reached every replica as a possible coordinator.
 #[test]
 fn write_waits_for_hanging_disks_and_applies_once() {

@@ -1,5 +1,5 @@
-//! Hints for replicas that are down: a hint counts for the write quorum only when it is on disk, and
-//! its holder deletes it only after delivery. Fallbacks never mint a dot twice.
+//! Hinted handoff: a hint counts towards the write quorum only once it is on disk, and is deleted only after
+//! delivery. Fallbacks never reuse a dot.
 
 use quorate_sim::{
     Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster,
@@ -86,8 +86,8 @@ fn write_is_readable_with_one_replica_dead_and_one_full() {
     cluster.finish();
 }
 
-/// A fallback node forgets a key when it has delivered and deleted its hint. If it coordinates another write
-/// to that key, it must use a new dot epoch (actor id), so that no dot repeats.
+/// A fallback has no state for a key after it has delivered and deleted its hint. If it coordinates another
+/// write to that key, it must use a new actor epoch, so that no dot is reused.
 #[test]
 fn fallback_reuses_no_dot_after_handoff() {
     let mut cluster = TestCluster::with_options(sloppy_options(104));
@@ -104,15 +104,15 @@ fn fallback_reuses_no_dot_after_handoff() {
     assert_eq!(
         response.ops(),
         [second],
-        "it knows nothing of the first any more"
+        "the fallback no longer has the first write"
     );
     start(&mut cluster, &[a, b, c]);
     assert_eq!(cluster.get(c, KEY, 3).ops(), [first, second]);
     cluster.finish();
 }
 
-/// While a fallback waits for the last acknowledgement, it delivers its own hint, and a replica that has
-/// answered loses its disk. The write succeeds, and the two copies that are left preserve it.
+/// While a coordinating fallback waits for the last acknowledgement, it delivers its own hint, and a replica
+/// that has acknowledged loses its disk. The write succeeds, and survives on the two remaining copies.
 #[test]
 fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     let mut options = sloppy_options(105);
@@ -188,8 +188,7 @@ fn hundred_handoff_cycles_lose_no_write() {
     cluster.finish();
 }
 
-/// A fallback without space for a hint refuses it, and drops no hint that it has
-/// acknowledged.
+/// A fallback that has no space rejects new hints instead of evicting acknowledged ones.
 #[test]
 fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let mut options = sloppy_options(114);
@@ -198,7 +197,7 @@ fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let [a, b, c] = owners(&cluster);
     kill(&mut cluster, &[b, c]);
     let (first, response) = cluster.put(a, KEY, None);
-    assert_eq!(response.ops(), [first], "each has room for one");
+    assert_eq!(response.ops(), [first], "each fallback has space for one hint");
     cluster.wait(200);
     assert_eq!(total_hints(&cluster), 2);
     let before = cluster.world.limit_hits;
@@ -206,7 +205,7 @@ fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     cluster.world.history.ops[op.index()].w = 3;
     let response = cluster.send(a, op);
     assert!(response.code().is_some(), "{response:?}");
-    assert!(before < cluster.world.limit_hits, "a limit was met");
+    assert!(before < cluster.world.limit_hits, "a limit was hit");
     assert_eq!(total_hints(&cluster), 2);
     start(&mut cluster, &[b, c]);
     assert!(cluster.get(c, KEY, 3).ops().contains(&first));
@@ -265,8 +264,7 @@ fn hints_are_delivered_after_restart_without_traffic() {
     cluster.finish();
 }
 
-/// A write that forbids fallbacks fails if too few replicas are up. So does a write with fewer replicas
-/// than its `pw`.
+/// A write fails if it forbids fallbacks and too few replicas are up, or if fewer than `pw` owners are up.
 #[test]
 fn strict_and_pw_writes_fail_instead_of_using_fallbacks() {
     let mut cluster = TestCluster::with_options(sloppy_options(118));
@@ -310,9 +308,9 @@ fn resumed_fallback_does_not_delete_newer_hint() {
     cluster.finish();
 }
 
-/// One owner and a fallback hold a write, and the owner's copy is damaged
-/// before the hint is delivered. The other owners do not know the write, so only the hint can repair
-/// it. A node that asks the others about a damaged record asks for hints as well.
+/// Only one owner and the fallbacks have a write, and the owner's copy is corrupted before the hints are
+/// delivered. Only a hint can repair the record, so recovery must fetch hints as well as the other owners'
+/// copies.
 #[test]
 fn corrupt_record_is_recovered_from_hints_for_other_owners() {
     let mut options = sloppy_options(255);

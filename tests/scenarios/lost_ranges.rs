@@ -1,4 +1,4 @@
-//! Gaps that no replica covers. The data is in a bucket that no oracle checks, because it is really lost.
+//! Lost token ranges (gaps) that no replica can refill. No oracle checks the bucket, since data is lost.
 #![cfg(test)]
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ struct GapFixture {
     key: RecordKey,
     /// The initial replicas of the key.
     replicas: Vec<usize>,
-    /// Coordinates all requests, and is no initial replica.
+    /// The node that receives all requests. It is not one of the initial replicas.
     gateway: usize,
     last_op_id: u128,
 }
@@ -134,7 +134,7 @@ impl GapFixture {
             .readable(Table::Objects)
     }
 
-    /// Returns a gap that extends this many tokens to each side of "k".
+    /// Returns a gap from `below` tokens before the token of "k" to `above` tokens after it.
     fn gap_around(&self, below: u64, above: u64) -> Gap {
         Gap {
             first: self.key.token.saturating_sub(below),
@@ -467,7 +467,7 @@ fn new_replica_does_not_vote_on_strong_key_lost_by_majority() {
     fixture.change_ring(NodeChange::Leave, &[fixture.replicas[0]]);
     fixture.cluster.wait_until_settled();
     fixture.expect_loss(2);
-    // While the other corrupt replica is down, no restarted node can find out again what is lost.
+    // With the other corrupt replica down, restarted nodes cannot re-detect the loss, so none reports it.
     let corrupt = fixture.replicas[1];
     fixture.cluster.world.crash(corrupt, None);
     for node in (0..5).filter(|node| *node != corrupt) {
@@ -534,7 +534,7 @@ fn strong_keys_are_recovered_before_refill_completes() {
 fn second_lost_block_during_strong_key_recovery_reports_loss() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
-    // The second replica sends its records, but cannot store the promise that a recovery needs.
+    // With a full disk, the second replica can send records, but not store the Paxos promise for a recovery.
     fixture.cluster.world.processes[second].disk.set_full(true);
     fixture.lose_block(first, fixture.gap_around(5, 5));
     fixture.cluster.wait(4_000);
@@ -583,7 +583,7 @@ fn new_replica_inherits_no_lost_range_while_intact_sources_start() {
     fixture.change_ring(NodeChange::Leave, &[replicas[2]]);
     fixture.cluster.wait(500);
     fixture.lose_on_replicas(1);
-    // Each intact source restarts, and reaches only one node at a time. That is too few to register.
+    // Restart each intact source while it reaches only one node, too few to register its data directory.
     for new in others {
         for source in &replicas[1..] {
             fixture.cluster.world.isolate(*source);

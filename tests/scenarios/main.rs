@@ -1,45 +1,44 @@
-//! Scenarios: each plays one way to lose data on the simulated cluster, with every oracle on.
+//! Scripted scenarios on the simulated cluster. Each tests one way to lose data, with every oracle enabled.
 //!
 //! Case numbers refer to the list of known ways in which leaderless stores lose data.
 //!
 //! | cases | where |
 //! |---|---|
 //! | 1, 3, 5, 12, 19, 21, 26, 31, 42 | here |
-//! | 23, 24, 25, 27, 28, 29 | `storage`; 25 also `maintenance` |
+//! | 23, 24, 25, 27, 28, 29 | `disk_faults`; 25 also `maintenance` |
 //! | 2, 35 | `clocks` |
-//! | 7, 39, 48 | `identity` |
+//! | 7, 39, 48 | `data_dir_identity` |
 //! | 18, 32, 44, 45 | `network` |
 //! | 43, 46, 50 | `clients` |
 //! | retries on busy keys; clients' clocks | `retries` |
-//! | readers behind | `sessions` |
-//! | who answers when some do not | `availability` |
-//! | both sides of a cut | `network_partitions` |
+//! | session reads from stale replicas | `sessions` |
+//! | requests while replicas are down | `availability` |
+//! | both sides of a network partition | `network_partitions` |
 //! | grants and revocations | `access` |
-//! | bulk loads | `swaps` |
+//! | bulk loads | `bulk_loads` |
 //! | keys from backups | `restores` |
 //! | several sites | `sites` |
 //! | large clusters | `scale` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
-//! | what a write sends | `deltas` |
-//! | strong keys while members join, leave, and are lost | `strong` |
-//! | 8, 30 | no story: oracles W4 and W5 in every run, mutant `merge_by_overwrite` |
+//! | delta replication | `deltas` |
+//! | strong keys while members join, leave, and are lost | `strong_keys` |
+//! | 8, 30 | no scenario: oracles W4 and W5 in every run, mutant `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
 //! | 40, 47 | real processes: `tests/process` |
 //! | 4, 10, 14 to 17 | `hints` |
-//! | 9 | no story: oracle W7 in every run, mutant `hint_deleted_on_send` |
-//! | 11, 13, 36 to 38 | `ring`; 37 also `buckets` |
+//! | 9 | no scenario: oracle W7 in every run, mutant `hint_deleted_on_send` |
+//! | 11, 13, 36 to 38 | `ring_changes`; 37 also `buckets` |
 //! | 6, 33, 44 | `gc` |
-//! | 7, 34, 48 once more | `quarantine` |
-//! | 34 of a node that left | `gc` |
+//! | 7, 34, 48 after garbage collection | `quarantine` |
+//! | 34 for a former member | `gc` |
 //! | 41 | `counters`, and the counter oracle in every run with counters |
 //! | JSON that merges field by field | `documents` |
 //! | waiters, and the cursors of feeds | `feeds` |
-//! | the work of queries and of comparing collections | `collections` |
+//! | the cost of querying and repairing collections | `collections` |
 //!
-//! Quorate does not survive a disk that acknowledges a write but keeps the old version (the other
-//! half of case 27): the node then mints a dot without knowing its previous one. For such runs, use
-//! `--extras lying_disk`.
+//! Quorate does not tolerate a disk that acknowledges a write but keeps the old version (the other half of
+//! case 27), because the node may then reuse a dot. To simulate such a disk, use `--extras lying_disk`.
 
 use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
@@ -148,7 +147,7 @@ fn retry_does_not_resurrect_overwritten_value() {
     let seen = cluster.get(a, KEY, 2).context();
     let (second, _) = cluster.put(b, KEY, Some(seen));
     let again = cluster.send(c, first);
-    assert_eq!(again.ops(), [second], "the retry is told what is live now");
+    assert_eq!(again.ops(), [second], "the retry returns the current value");
     assert_eq!(cluster.get(a, KEY, 3).ops(), [second]);
     cluster.finish();
 }
@@ -166,7 +165,7 @@ fn retry_on_stale_replica_is_deduplicated() {
     cluster.world.network.restore_links();
     let again = cluster.send(c, first);
     assert_eq!(again.ops(), [second], "it asked the others first");
-    assert_eq!(cluster.world.history.op(first).dots.len(), 1, "minted once");
+    assert_eq!(cluster.world.history.op(first).dots.len(), 1, "one dot");
     cluster.finish();
 }
 
@@ -213,7 +212,7 @@ fn unknown_outcome_write_stays_visible_once_read() {
     assert_eq!(
         cluster.get(b, KEY, 2).ops(),
         [],
-        "nobody else has heard of it"
+        "no other replica has the write"
     );
     cluster.world.network.restore_links();
     cluster.wait(10_000);
@@ -222,7 +221,7 @@ fn unknown_outcome_write_stays_visible_once_read() {
     assert_eq!(
         cluster.get(b, KEY, 2).ops(),
         [op],
-        "what was read once is read again"
+        "the write stays visible after it was read"
     );
     cluster.finish();
 }
@@ -304,7 +303,7 @@ fn failed_fsync_stops_node_without_data_loss() {
     cluster.wait(100);
     assert!(
         cluster.world.processes[b].machine.is_none(),
-        "it must not go on"
+        "the node must stop"
     );
     cluster.finish();
 }

@@ -1,6 +1,6 @@
 //! Maintenance: the scrub and `verify`.
 //!
-//! Merkle trees are compared so rarely here that nothing else could find or repair the damage.
+//! Anti-entropy runs so rarely here that only these two operations can find or repair the corruption.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
     let mut after = Bytes::new();
     let mut found = Vec::new();
     loop {
-        let page = cluster.world.verify_page(after).expect("an answer");
+        let page = cluster.world.verify_page(after).expect("a response");
         assert!(page.unresponsive.is_empty() && page.unlistable_nodes.is_empty());
         found.extend(page.differences);
         match page.next {
@@ -43,7 +43,7 @@ fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
     }
 }
 
-/// The cache hides damage to the disk. A scrub reads the disk.
+/// Cached reads hide corruption on disk, but a scrub bypasses the cache.
 #[test]
 fn scrub_finds_corruption_hidden_by_cache() {
     let mut cluster = without_background_repair(71);
@@ -51,10 +51,10 @@ fn scrub_finds_corruption_hidden_by_cache() {
     let b = cluster.owner(KEY, 1);
     let (first, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
-    // A record that the engine cannot list is left to the comparisons, which sleep here.
+    // Only flip a bit: a record that the engine cannot list is left to anti-entropy, which is idle here.
     assert!(cluster.world.flip_bit(b, KEY), "the record was there");
     assert!(cluster.world.record(b, KEY).is_none(), "it is unreadable");
-    assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "as remembered");
+    assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "from the cache");
     scrub(&mut cluster, b);
     assert!(cluster.world.record(b, KEY).is_some(), "it was repaired");
     let repaired = cluster.world.processes[b]

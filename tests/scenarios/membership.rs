@@ -17,14 +17,14 @@ const KEY: u32 = 0;
 /// Returns the members that a node knows.
 fn members(cluster: &TestCluster, observer: usize) -> Vec<Member> {
     let machine = cluster.world.processes[observer].machine.as_ref();
-    machine.expect("the story lets it live").view().members()
+    machine.expect("the node is running").view().members()
 }
 
 fn member_state(cluster: &TestCluster, observer: usize, about: usize) -> Option<MemberState> {
     let node = cluster.world.processes[about].id;
     let machine = cluster.world.processes[observer].machine.as_ref();
     machine
-        .expect("the story lets it live")
+        .expect("the node is running")
         .view()
         .member_state(node)
 }
@@ -41,8 +41,7 @@ fn change_address(cluster: &mut TestCluster, node: usize, address: &str) {
     address.clone_into(&mut cluster.world.processes[node].address);
 }
 
-/// Nodes find a member that returns at another address, also if they start later, and it keeps its
-/// data.
+/// A member that restarts at a new address keeps its data. All nodes find it, even after their own restart.
 #[test]
 fn member_is_found_at_new_address() {
     let mut cluster = TestCluster::new(61);
@@ -98,8 +97,8 @@ fn members_changing_address_together_find_each_other() {
     cluster.finish();
 }
 
-/// All nodes forget a long-dead member that never entered the ring, also a node that was down
-/// itself. They accept that member again when it joins.
+/// All nodes forget a pending member that has long been dead, including a node that was itself down. The
+/// member can later join again.
 #[test]
 fn dead_pending_member_is_eventually_forgotten() {
     let mut options = Options::fault_free(63);
@@ -139,7 +138,7 @@ fn dead_pending_member_is_eventually_forgotten() {
         .expect("it lives");
     machine
         .handle_join_request(moment, &member)
-        .expect("it is welcome again");
+        .expect("it may join again");
     cluster.world.start(spare);
     cluster.wait(10_000);
     assert!(
@@ -148,8 +147,8 @@ fn dead_pending_member_is_eventually_forgotten() {
     );
 }
 
-/// Gray failure: a slow replica is asked last. When it is fast again, it is asked as before,
-/// although no read has needed it meanwhile.
+/// Gray failure: reads contact a slow replica last. Once it is fast again, they return to it, even though no
+/// read needed it in the meantime.
 #[test]
 fn slow_replica_is_read_last_until_it_recovers() {
     let mut cluster = TestCluster::new(64);
@@ -170,7 +169,7 @@ fn slow_replica_is_read_last_until_it_recovers() {
     };
     cluster.world.network.slow_down(Some(b), 400);
     let worst = slowest(&mut cluster, 3);
-    assert!(worst > 100, "who asks all waits for b: {worst} ms");
+    assert!(worst > 100, "a read with r=3 waits for b: {worst} ms");
     assert_ne!(
         member_state(&cluster, a, b),
         Some(MemberState::Down),
@@ -182,7 +181,7 @@ fn slow_replica_is_read_last_until_it_recovers() {
     // so it must measure b again.
     cluster.world.network.slow_down(Some(c), 20);
     let worst = slowest(&mut cluster, 2);
-    assert!(worst < 5, "b has recovered its place: {worst} ms");
+    assert!(worst < 5, "b is preferred again: {worst} ms");
     cluster.finish();
 }
 
@@ -220,12 +219,12 @@ fn ready_node_serves_quorum_reads() {
     }
 }
 
-/// The configuration files list the founders for ever. Garbage collection would wait a week for such a ghost.
+/// Configuration files always list the initial members. Reviving a removed one would block GC for a week.
 #[test]
 fn restart_does_not_revive_removed_initial_member() {
     let mut options = Options::fault_free(64);
     options.spare = 1;
-    // The note of the removal expires, and the last change stores the members without it.
+    // Let the record of the removal expire, so that the last ring change stores a member list without it.
     options.limits.pending_member_ttl = Duration::from_secs(20);
     let mut cluster = TestCluster::with_options(options);
     let dead = cluster.world.processes[4].id;
@@ -239,7 +238,7 @@ fn restart_does_not_revive_removed_initial_member() {
         let digest = cluster.stage(0, &[change]);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait(30_000);
     }
     assert!(cluster.config().dead.is_empty());

@@ -20,7 +20,7 @@ fn duplicated_acks_count_once() {
     let response = cluster.send(a, three);
     assert_ne!(response.code(), None, "two nodes are not three");
     let (two, response) = cluster.put(b, KEY, None);
-    assert!(response.ops().contains(&two), "w = 2 has its two");
+    assert!(response.ops().contains(&two), "two nodes satisfy w = 2");
     cluster.world.network.restore_links();
     cluster.wait(10_000);
     cluster.finish();
@@ -47,8 +47,7 @@ fn lost_ack_gives_unknown_outcome_and_retry_applies_once() {
     cluster.finish();
 }
 
-/// A coordinator that was paused in the middle of a write undoes nothing when it
-/// continues.
+/// A coordinator that is paused in the middle of a write must not undo a newer write when it resumes.
 #[test]
 fn resumed_coordinator_does_not_undo_newer_write() {
     let mut cluster = TestCluster::new(44);
@@ -70,8 +69,7 @@ fn resumed_coordinator_does_not_undo_newer_write() {
     cluster.finish();
 }
 
-/// Later quorum reads show what one quorum read has shown, whichever nodes were
-/// down meanwhile.
+/// Once a quorum read has returned a write, later quorum reads also return it, whichever nodes crash.
 #[test]
 fn quorum_reads_stay_monotonic_across_power_loss() {
     let mut cluster = TestCluster::new(32);

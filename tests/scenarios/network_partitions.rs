@@ -1,4 +1,4 @@
-//! Both sides of a network partition: complete, partial and one-way network partitions between six nodes.
+//! Requests on both sides of complete, partial and one-way network partitions between six nodes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -47,8 +47,8 @@ fn owners(cluster: &TestCluster, key: u32) -> [usize; 3] {
     [0, 1, 2].map(|position| cluster.owner(key, position))
 }
 
-/// During the network partition, every node still reaches one other node. So it accepts every sloppy write,
-/// and answers every read of a key of which it reaches a replica. It never reports any other key as absent.
+/// Every node still reaches at least one peer, so it accepts all sloppy writes. It serves each key that has a
+/// reachable replica, and reports the other keys as unavailable, never as absent.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn sloppy_requests_are_fast_three_seconds_into_network_partition() {
@@ -119,8 +119,8 @@ fn hinted_tombstone_does_not_prove_key_absent() {
     cluster.finish();
 }
 
-/// Nodes that restart without a majority cannot register their data directories, and must answer
-/// sloppy reads nevertheless. One or both of the restarted nodes are replicas.
+/// Nodes that restart in a minority cannot register their data directories, but must still serve sloppy
+/// reads. Covers keys with one and with two replicas on the restarted nodes.
 #[test]
 fn replicas_restarted_in_minority_serve_sloppy_reads() {
     let (mut cluster, old) = filled_cluster(617);
@@ -207,8 +207,8 @@ fn lock_request(key: &str, id: u128) -> Request {
     })
 }
 
-/// Node 2 reaches everybody, so all its requests succeed, although some owners that it reaches have
-/// no majority. The other nodes answer or refuse, and none of them waits.
+/// Node 2 reaches all nodes, so all its requests succeed, even though some owners lack a majority. Requests
+/// through the other nodes succeed or are rejected, but never wait.
 #[test]
 fn strong_requests_do_not_wait_for_unreachable_owners() {
     let (mut cluster, _) = filled_cluster(614);
@@ -234,7 +234,7 @@ fn strong_requests_do_not_wait_for_unreachable_owners() {
     }
 }
 
-/// One owner of a strong key is cut off, and the other two propose at the same moment. The refused
+/// One owner of a strong key is cut off, and the other two propose at the same moment. The rejected
 /// proposer begins a higher Paxos round, and does not wait for the vote of the cut-off owner.
 #[test]
 fn rejected_proposer_does_not_wait_for_unreachable_owner() {
@@ -258,9 +258,8 @@ fn rejected_proposer_does_not_wait_for_unreachable_owner() {
     }
 }
 
-/// A node starts with a wrong clock while it is cut off, and then hears the other nodes one by one.
-/// Meanwhile clients ask it for locks: for free ones if its clock is behind, and for held ones if it is
-/// ahead.
+/// An isolated node starts with a skewed clock, and then reconnects to its peers one by one. Meanwhile it
+/// receives requests for free locks if its clock is behind, and for held locks if its clock is ahead.
 #[test]
 fn skewed_clock_never_grants_lock_twice() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {

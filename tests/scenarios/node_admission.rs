@@ -1,4 +1,4 @@
-//! Nodes that no admin has staged, and nodes that were removed, may only ask to join.
+//! Members ignore everything except join requests from nodes that are not staged or were removed.
 
 use quorate_core::{
     cluster::pending_members::JoinResponse,
@@ -21,7 +21,7 @@ fn request_join(cluster: &mut TestCluster, through: usize, name: &str) -> JoinRe
     let machine = process.machine.as_mut().expect("it runs");
     let welcome = machine.handle_join_request(moment, &KeyLayout::member(name));
     cluster.world.handle_outputs(through);
-    welcome.expect("anybody may ask")
+    welcome.expect("any node may request to join")
 }
 
 fn deliver_join_reply(cluster: &mut TestCluster, node: usize, from: &str, welcome: &JoinResponse) {
@@ -33,7 +33,7 @@ fn deliver_join_reply(cluster: &mut TestCluster, node: usize, from: &str, welcom
     cluster.wait(1_000);
 }
 
-/// Returns what a node does about a message.
+/// Delivers a ring message to `node`, and returns the node's outputs.
 fn outputs_for_message(
     cluster: &mut TestCluster,
     node: usize,
@@ -51,7 +51,7 @@ fn outputs_for_message(
     std::iter::from_fn(|| machine.poll_output()).collect()
 }
 
-/// Asserts that n1 to n4 have no link to `name`, and neither answer it nor take its configuration.
+/// Asserts that n1 to n4 have no link to `name`, and neither respond to it nor adopt its configuration.
 fn assert_ignored(cluster: &mut TestCluster, name: &str) {
     let forged = cluster
         .config()
@@ -125,11 +125,11 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
             .sum()
     };
 
-    // The node goes on running, as a stolen one does.
+    // The removed node keeps running, as a stolen one would.
     let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     let Some(Response::Ring(reply)) = cluster.request(0, Request::Ring, 1_000) else {
         panic!("no ring");
     };
@@ -141,11 +141,11 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     cluster.wait(20_000);
     assert_ignored(&mut cluster, "n5");
 
-    // After one more change, neither ring names it.
+    // After one more ring change, neither the current nor the previous ring lists n5.
     let digest = cluster.stage(0, &[(NodeChange::Weight, 0)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(20_000);
     let mut welcome = request_join(&mut cluster, 0, "n5");
     deliver_join_reply(&mut cluster, 4, "n1", &welcome);
@@ -165,7 +165,7 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     assert_eq!(records_on_others(&cluster), KEYS);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait_until_settled();
     assert!(cluster.config().removed.is_empty());
 }

@@ -1,4 +1,4 @@
-//! Data directories that are older than a garbage collection: their node quarantines their records.
+//! A node quarantines the records of a data directory that predates a tombstone garbage collection.
 
 use quorate_sim::test_cluster::TestCluster;
 use quorate_store::memory::{DiskImage, ValueCorruption};
@@ -13,7 +13,7 @@ fn quarantined_count(cluster: &TestCluster, node: usize) -> u64 {
 }
 
 /// Puts a value, copies the data directory of the owner at `position`, deletes the value, and waits
-/// until its tombstone is collected. Returns the copy.
+/// until its tombstone is purged. Returns the copy.
 fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
@@ -28,7 +28,6 @@ fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
     copy
 }
 
-/// A node starts on a data directory from before a garbage collection.
 #[test]
 fn data_dir_from_before_gc_is_quarantined() {
     let mut cluster = eager_gc_cluster(480);
@@ -42,7 +41,7 @@ fn data_dir_from_before_gc_is_quarantined() {
     assert_eq!(
         quarantined_count(&cluster, a),
         1,
-        "it is kept for a person to look at"
+        "the record is quarantined"
     );
     assert_eq!(cluster.get(a, KEY, 3).ops(), []);
     cluster.finish();
@@ -70,8 +69,8 @@ fn quarantine_retries_failed_scan() {
     cluster.finish();
 }
 
-/// A node starts on a data directory from before a garbage collection, and gets a read at once,
-/// before it learns that the directory is old.
+/// A node starts on a data directory from before a garbage collection, and receives a read before it detects
+/// that the directory is stale.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn data_dir_from_before_gc_never_serves_purged_keys() {
@@ -132,7 +131,7 @@ fn crash_during_quarantine_resurrects_no_keys() {
 }
 
 /// A write is not lost if one of its acknowledgements came from a restored data directory that the
-/// cluster later refuses as too old.
+/// cluster later rejects as too old.
 #[test]
 fn write_survives_ack_from_data_dir_quarantined_later() {
     let mut cluster = eager_gc_cluster(484);

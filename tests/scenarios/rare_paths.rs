@@ -1,5 +1,5 @@
-//! Code paths that few seeds reach, each of which once had a bug. Every scenario asserts an event or
-//! a coverage mark that proves that the path was taken.
+//! Regression tests for code paths that random simulator runs rarely reach. Each asserts an event or a
+//! coverage point to prove that its path was taken.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn last_replica_with_low_disk_forwards_write_to_fallback() {
     cluster.finish();
 }
 
-/// A sloppy read that succeeds while a replica is dead must not fail because that replica has started.
+/// A sloppy read that succeeds while a replica is down must also succeed while that replica is rebuilding.
 #[test]
 fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(603, true);
@@ -125,7 +125,7 @@ fn wiped_node_rejects_local_reads_after_second_restart() {
     cluster.finish();
 }
 
-/// After a majority of replicas has answered a read, no later read shows older data, whichever nodes it asks.
+/// Once a majority of replicas has served a read, no later read through any node may return older data.
 #[test]
 fn read_waits_for_read_repair_despite_pending_fallback() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(605, true);
@@ -158,7 +158,7 @@ fn transfer_completes_when_pages_exceed_in_flight_key_limit() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(100);
     cluster.wait_until_settled();
     assert!(cluster.has_reached(5, CoveragePoint::PageMergedInParts));
@@ -179,7 +179,7 @@ fn join_resumes_transfers_after_restart() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     while cluster.world.processes[5]
         .disk
         .objects()
@@ -194,9 +194,9 @@ fn join_resumes_transfers_after_restart() {
     cluster.finish();
 }
 
-/// A founding member loses its data directory while it rejoins the ring. It starts from the founding
-/// ring, learns that it had left, and quarantines its records. It must store the writes that have
-/// waited for the new ring only after that quarantine.
+/// An initial member loses its data directory while rejoining the ring. It starts with the initial ring,
+/// discovers that it had left, and quarantines its records. Writes that were postponed until the new ring
+/// must be stored only after that quarantine.
 #[test]
 fn rejoining_node_does_not_quarantine_postponed_writes() {
     let mut options = Options::fault_free(607);
@@ -206,13 +206,13 @@ fn rejoining_node_does_not_quarantine_postponed_writes() {
     let digest = cluster.stage(0, &[(NodeChange::Leave, 3)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(10_000);
     cluster.wait_until_settled();
     let digest = cluster.stage(0, &[(NodeChange::Join, 3)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster
         .world
         .replace_directory(3, None, DiskImage::default());
@@ -244,7 +244,7 @@ fn coordinator_turned_replica_does_not_count_own_hint_as_primary() {
         cluster.world.network.set_cut(replica, fallback, true);
     }
     cluster.wait(4_000);
-    // The last hints are queued behind the new configuration, and are synced after its adoption.
+    // The slow disk queues the last hints behind the new configuration, so they sync after it is adopted.
     cluster.world.inject(Fault::SlowDisk(fallback, 3_000 * MS));
     cluster.start_ring(other, commit(&digest));
     let mut serials = Vec::new();

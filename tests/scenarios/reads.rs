@@ -1,4 +1,4 @@
-//! Reads of large values, which are sent at most once; listings of them; reads from slow replicas.
+//! Reads and listings of large values, which are transferred at most once, and reads from slow replicas.
 
 use quorate_sim::{Options, oracle::observe::digests::DigestCounts, test_cluster::TestCluster};
 
@@ -9,7 +9,7 @@ fn new_cluster(seed: u64) -> TestCluster {
     TestCluster::with_options(Options::fault_free(seed))
 }
 
-/// Runs `action`, and counts the answers of replicas meanwhile.
+/// Runs `action`, and counts the read responses that replicas send meanwhile.
 fn count_responses<T>(
     cluster: &mut TestCluster,
     action: impl FnOnce(&mut TestCluster) -> T,
@@ -26,7 +26,7 @@ fn count_responses<T>(
     (result, responses)
 }
 
-/// Bytes of all replicas' answers for one read of 64 KiB with this `r`.
+/// Returns the total bytes that replicas send for one read of a 64 KiB value with quorum `r`.
 fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let mut options = Options::fault_free(61);
     options.limits.digest_threshold = full_max;
@@ -38,7 +38,7 @@ fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let (op, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
     cluster.wait(1_500);
     let node = if at_owner { a } else { other };
-    // The first read also measures the latency of replicas that it does not need.
+    // Do not count the first read, which contacts extra replicas to measure their latency.
     cluster.get(node, KEY, r);
     let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(node, KEY, r));
     assert_eq!(response.ops(), [op]);
@@ -47,7 +47,7 @@ fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "who measures wants to see it")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn read_transfers_large_value_at_most_once() {
     for (at_owner, location) in [(true, "an owner"), (false, "another node")] {
@@ -94,8 +94,8 @@ fn hedged_read_bypasses_briefly_slow_replica() {
         for _ in 0..600 {
             cluster.get(a, KEY, 2);
         }
-        // Hold back the answers of one replica. A read with r = 2 usually asks only one other replica, so it
-        // must turn to the third in time.
+        // Delay one replica's responses. A read with r = 2 usually contacts only one other replica, so it
+        // must promptly send a hedged read to the third.
         let until = cluster.world.now + 400_000_000;
         cluster.world.network.stall(b, a, until);
         let begun = cluster.world.now;

@@ -1,4 +1,4 @@
-//! Once a node has been rebuilt, the oracles hold it to every guarantee again.
+//! Once a node has been rebuilt, the oracles no longer exempt it from any guarantee.
 
 use quorate_core::effect::event::Event;
 use quorate_sim::{
@@ -13,7 +13,7 @@ use quorate_sim::{
 const REBUILT_NODE: usize = 0;
 const KEYS: u32 = 12;
 
-/// Returns a cluster in which `REBUILT_NODE` was started on a copy of another directory, and has been rebuilt.
+/// Returns a cluster in which `REBUILT_NODE` has been rebuilt after starting on a cloned data directory.
 fn with_rebuilt_node(mut options: Options) -> TestCluster {
     options.workload.keys = KEYS as usize;
     let mut cluster = TestCluster::with_options(options);

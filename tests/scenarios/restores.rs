@@ -1,4 +1,4 @@
-//! Restore requests in every mode: beyond the limits, repeated, and concurrent with each other.
+//! Restore requests in every bucket mode: exceeding the bucket's limits, retried, and concurrent.
 
 use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster};
@@ -36,7 +36,7 @@ impl RestoreFixture {
         };
         let [_, shown] = [create.for_bucket(BUCKET), show].map(|request| {
             let serial = cluster.start_bucket(0, request);
-            cluster.await_bucket(serial).expect("the cluster is calm")
+            cluster.await_bucket(serial).expect("there are no faults")
         });
         cluster.wait(3_000);
         Self {
@@ -47,7 +47,7 @@ impl RestoreFixture {
         }
     }
 
-    /// Returns the restore of a backup whose values all derive from `number`.
+    /// Builds a restore request whose values are all derived from `number`.
     fn request(&mut self, number: u32, context: Option<Bytes>) -> WriteRequest {
         let others = (1..4).map(|n| Bytes::from((number + n).to_string()));
         let mut restore = Restore::default();
@@ -115,7 +115,7 @@ impl RestoreFixture {
         got
     }
 
-    /// Asserts that the key has exactly the values of a backup, and returns its context.
+    /// Asserts that the key has exactly the values restored for `number`, and returns its context.
     #[track_caller]
     fn assert_restored(&mut self, node: usize, number: u32) -> Option<Bytes> {
         let got = self.get(node);
@@ -179,7 +179,7 @@ fn restore_needs_current_context_and_applies_once() {
         key.send(0, Request::Delete(delete)).unwrap();
         let _ = key.send(1, Request::Restore(first));
         let deleted = key.get(2);
-        assert_eq!(deleted.siblings, [], "a late attempt brings nothing back");
+        assert_eq!(deleted.siblings, [], "a late attempt resurrects nothing");
         key.restore(3, 100, deleted.context).unwrap();
         key.cluster.wait(1_000);
         key.assert_restored(4, 100);
@@ -237,7 +237,7 @@ fn batched_restore_applies_once_when_retried() {
             let Some(Response::WriteBatch(reply)) =
                 key.cluster.request(node, batch.clone(), TIMEOUT_MS)
             else {
-                panic!("the cluster is calm")
+                panic!("the batch failed")
             };
             let is_written = matches!(reply.outcomes[..], [BatchWriteOutcome::Written(_)]);
             assert_eq!(is_written, node == 0 && mode != Mode::Strong, "{mode}");

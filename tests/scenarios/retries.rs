@@ -14,7 +14,7 @@ use quorate_wire::{
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Counter];
 const BUCKET: &str = "retried";
 
-/// One key that all five nodes own, and a library that writes it.
+/// One key with five replicas, and the client-library state that generates its operation ids.
 struct RetryFixture {
     cluster: TestCluster,
     mode: Mode,
@@ -52,14 +52,14 @@ impl RetryFixture {
         matches!(self.mode, Mode::Strong | Mode::Counter)
     }
 
-    /// Returns a library's id, whose date is `skew_ms` ahead.
+    /// Returns an operation id as a client library would generate it with a clock `skew_ms` ahead.
     fn next_op_id(&mut self, skew_ms: i64) -> u128 {
         self.id_counter += 1;
         let date_ms = unix_ms(self.cluster.world.now).saturating_add_signed(skew_ms);
         self.writers.begin(date_ms, || self.id_counter)
     }
 
-    /// Returns a write as HTTP sends it, with a UUID of version 7 from a clock that is `skew_ms` ahead.
+    /// Builds a write as an HTTP client would, with a version 7 UUID from a clock that is `skew_ms` ahead.
     fn uuid_v7_write(&mut self, skew_ms: i64, value: u64) -> WriteRequest {
         let id = self.next_op_id(skew_ms) ^ 0xf << 76;
         WriteRequest {
@@ -198,7 +198,7 @@ fn retry_applies_once_despite_many_intervening_writes() {
             RECENT_MAX + 300
         });
         assert!(key.resend(&applied).unwrap().resent);
-        // Its writer has gone on, so this write is forgotten. A last write keeps its old timestamp.
+        // This id is forgotten, as its writer has sent later writes. An LWW retry keeps its old timestamp.
         let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
         assert_eq!(exceeded_limit(key.resend(&acked)), forgotten, "{mode}");
         key.resend(&lost).unwrap();

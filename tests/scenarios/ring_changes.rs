@@ -1,5 +1,5 @@
-//! Ring changes, step by step: joining and leaving members that die, an operator whose node dies,
-//! and two operators who do not know of each other.
+//! Ring changes in which joining members, leaving members or the coordinator crash, and conflicting changes
+//! by two operators.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +38,8 @@ fn check_all_keys(cluster: &mut TestCluster, through: &[usize]) {
     }
 }
 
-/// Two nodes join and two leave in one change. Every read shows the write
-/// before it, in each step, through old, new and leaving members.
+/// Two nodes join and two leave in one ring change. In every phase, reads through remaining, joining and
+/// leaving members return the latest write.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
@@ -53,11 +53,11 @@ fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
         (NodeChange::Leave, 1),
     ];
     let digest = cluster.stage(0, &moving);
-    // Slow transfers, so that every step lasts long enough for all these requests.
+    // Slow the transfers, so that every phase lasts long enough for all these requests.
     cluster.world.network.slow_down(Some(5), 300);
     cluster
         .ring_request(3, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     let mut phases = Vec::new();
     while !cluster.is_settled() {
         phases.push(cluster.config().phase);
@@ -69,7 +69,7 @@ fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
     cluster.finish();
 }
 
-/// The joining nodes hear only from one member, which has no copy of the keys that it reads.
+/// The joining nodes reach only one member, which owns none of the keys, so only read repair can copy them.
 #[test]
 fn quorum_read_repairs_new_owners_during_ring_change() {
     let mut options = Options::fault_free(12);
@@ -97,7 +97,7 @@ fn quorum_read_repairs_new_owners_during_ring_change() {
     }
     cluster
         .ring_request(4, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(2_000);
     let has_arrived = |cluster: &TestCluster, key: u32| {
         [5, 6]
@@ -111,8 +111,8 @@ fn quorum_read_repairs_new_owners_during_ring_change() {
     assert!(keys.iter().any(|key| has_arrived(&cluster, *key)));
 }
 
-/// A joining node without its data counts for no read, and replaces no
-/// replica's acknowledgement. The change is aborted, the node is gone, and no data is missing.
+/// A joining node without data does not count towards read quorums, or in place of a replica's
+/// acknowledgement. Aborting the change removes the node without losing data.
 #[test]
 fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     let mut cluster = with_spares(13);
@@ -121,7 +121,7 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.world.isolate(5);
     for _ in 0..3 {
         check_all_keys(&mut cluster, &members);
@@ -132,7 +132,7 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     // Abort through another node than the one that began the change.
     cluster
         .ring_request(3, RingRequest::Abort)
-        .expect("it is taken back");
+        .expect("the change is aborted");
     cluster.wait_until_settled();
     let ring = cluster.config();
     assert!(ring.ring.members().iter().all(|node| node.name != "n6"));
@@ -154,7 +154,7 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         cluster.world.network.slow_down(Some(5), 300);
         cluster
             .ring_request(1, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait(100);
         cluster.world.crash(4, None);
         cluster.wait(10_000);
@@ -165,7 +165,7 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         } else {
             cluster
                 .ring_request(2, RingRequest::Abort)
-                .expect("it is taken back");
+                .expect("the change is aborted");
             cluster.world.start(4);
         }
         cluster.wait_until_settled();
@@ -193,20 +193,20 @@ fn ring_change_continues_after_coordinator_crash() {
         let serial = cluster.start_ring(0, commit(&digest));
         cluster.wait(after);
         cluster.world.crash(0, None);
-        // A missing answer proves nothing: the epoch shows whether the change was agreed on. If it was
-        // not, commit it again.
+        // The change may have been committed even without a response. Check the epoch, and commit again if it
+        // has not advanced.
         let _ = cluster.await_ring(serial);
         cluster.wait(10_000);
         if cluster.config().epoch.get() == 2 {
             let digest = cluster.plan_digest(3).expect("a plan");
             cluster
                 .ring_request(3, commit(&digest))
-                .expect("it is agreed on");
+                .expect("the commit succeeds");
         } else {
             resumed += 1;
         }
         check_all_keys(&mut cluster, &[1, 2, 3, 4]);
-        // The change needs the dead member, which returns late.
+        // The change cannot finish until the crashed member restarts.
         cluster.world.start(0);
         cluster.wait_until_settled();
         assert_eq!(weight(&cluster, 2), 2, "died after {after} ms");
@@ -215,7 +215,7 @@ fn ring_change_continues_after_coordinator_crash() {
     }
     assert!(
         (3..13).contains(&resumed),
-        "{resumed} of 13 went on by themselves"
+        "{resumed} of 13 continued without a second commit"
     );
 }
 
@@ -231,14 +231,14 @@ fn any_node_can_abort_ring_change_after_coordinator_crash() {
         cluster.world.network.slow_down(Some(5), 300);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait(50);
         cluster.world.crash(0, None);
         cluster.wait(5_000);
         assert_eq!(cluster.config().phase, Phase::Moving);
         cluster
             .ring_request(other, RingRequest::Abort)
-            .expect("it is taken back");
+            .expect("the change is aborted");
         check_all_keys(&mut cluster, &[1, 2, 3, 4]);
         cluster.world.start(0);
         cluster.wait_until_settled();
@@ -248,8 +248,7 @@ fn any_node_can_abort_ring_change_after_coordinator_crash() {
     }
 }
 
-/// Every node soon reports the end of a change, whichever is asked, and so does a node that has
-/// just restarted.
+/// Every node promptly reports that a ring change is complete, including a node that has just restarted.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn all_nodes_promptly_report_ring_change_completion() {
@@ -259,7 +258,7 @@ fn all_nodes_promptly_report_ring_change_completion() {
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait_until_settled();
         cluster.wait(300);
         for by in 0..6 {
@@ -294,8 +293,8 @@ fn split_network(cluster: &mut TestCluster, side: &[usize]) {
     }
 }
 
-/// Two changes are committed on the two sides of a partition. The majority's
-/// change succeeds, the minority's operator gets an error, and there is one history.
+/// Operators commit different ring changes on the two sides of a partition. The majority's change succeeds,
+/// the minority's fails with an error, and the ring history does not fork.
 #[test]
 fn only_majority_side_commits_ring_change_in_network_partition() {
     let mut cluster = with_spares(37);
@@ -308,12 +307,12 @@ fn only_majority_side_commits_ring_change_in_network_partition() {
         .ring_request(2, RingRequest::Unstage)
         .expect("nothing is staged");
     let again = cluster.stage(0, &[(NodeChange::Weight, 0)]);
-    assert_eq!(lost, again, "a plan is what it says");
+    assert_eq!(lost, again, "equal plans have equal digests");
     split_network(&mut cluster, &[0, 1]);
     let waiting = cluster.start_ring(0, commit(&lost));
     let rejection = cluster
         .await_ring(waiting)
-        .expect_err("three are out of reach");
+        .expect_err("three nodes are unreachable");
     let code = rejection.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::UnknownOutcome));
     // Wait long: a node that cannot reach most others suspects its own network, and so is slow to declare
@@ -328,7 +327,7 @@ fn only_majority_side_commits_ring_change_in_network_partition() {
         .expect("three of five agree");
     let rejection = cluster
         .ring_request(1, commit(&lost))
-        .expect_err("it knows now");
+        .expect_err("the partition has been detected");
     let code = rejection.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::Unavailable));
     // A commit that is pending when the partition ends reports that another ring change has won.
@@ -344,7 +343,7 @@ fn only_majority_side_commits_ring_change_in_network_partition() {
     assert_eq!((weight(&cluster, 0), weight(&cluster, 4)), (1, 2));
     let rejection = cluster
         .ring_request(0, commit(&lost))
-        .expect_err("its ring is no more");
+        .expect_err("the plan is for an old ring");
     assert_eq!(rejection.map(|error| error.code), Some(ErrorCode::Conflict));
     cluster.finish();
 }
@@ -398,11 +397,10 @@ fn ring_change_vote_survives_voter_restart() {
         assert_eq!(weight(&cluster, 2), 2, "cut off after {pause} steps");
         cluster.finish();
     }
-    assert!(alone > 0, "nobody was ever alone with it");
+    assert!(alone > 0, "the proposer never decided alone");
 }
 
-/// Three owners are replaced, one after the other, at each place of the preference
-/// list. Reads always show the last write.
+/// Replaces the owner at each position of the preference list in turn. Reads always return the last write.
 #[test]
 fn reads_see_latest_write_while_each_owner_is_replaced() {
     let mut options = Options::fault_free(14);
@@ -422,7 +420,7 @@ fn reads_see_latest_write_while_each_owner_is_replaced() {
         cluster.world.network.slow_down(Some(spare), 300);
         cluster
             .ring_request(stays, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2, 3]);
         }
@@ -435,7 +433,7 @@ fn reads_see_latest_write_while_each_owner_is_replaced() {
     cluster.finish();
 }
 
-/// Simulated milliseconds of a join while clients work, if messages take this long each way.
+/// Returns the duration of a join under load, in simulated ms, with `delay_ms` of extra one-way latency.
 fn join_duration_ms(delay_ms: u64) -> u64 {
     let mut options = Options::fault_free(19);
     options.spare = 1;
@@ -445,7 +443,7 @@ fn join_duration_ms(delay_ms: u64) -> u64 {
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     let began = cluster.world.now;
     while !cluster.is_settled() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4, 5]);
@@ -465,13 +463,13 @@ fn network_latency_barely_slows_join() {
     assert!(far < near + 4_000, "{near} ms, and {far} ms with a delay");
 }
 
-/// Lets a member leave, up to the last step before its cleanup.
+/// Starts a member's leave, and runs until the `Switched` phase, just before the member deletes its records.
 fn leave_until_switched(cluster: &mut TestCluster, leaver: usize) {
     let other = (leaver + 1) % 5;
     let digest = cluster.stage(other, &[(NodeChange::Leave, leaver)]);
     cluster
         .ring_request(other, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     while cluster.config().phase != Phase::Switched {
         cluster.wait(1);
     }
@@ -490,7 +488,7 @@ fn leaving_node_deletes_record_corrupted_after_transfer() {
     cluster.finish();
 }
 
-/// A query removes a stale entry only from the nodes that it asks, and none asks a node that has left.
+/// Queries remove stale index entries only on the nodes they read, which never include a former member.
 #[test]
 fn leaving_node_deletes_stale_index_entries() {
     let mut options = Options::fault_free(32);
@@ -510,7 +508,7 @@ fn leaving_node_deletes_stale_index_entries() {
     let stored = |cluster: &TestCluster, table| cluster.world.processes[leaver].disk.keys(table);
     assert!(!stored(&cluster, Table::Index).is_empty());
     leave_until_switched(&mut cluster, leaver);
-    // Records that vanish leave their entries behind.
+    // Losing the records leaves their index entries stale.
     for key in 0..KEYS {
         cluster.world.lose_record(leaver, key);
     }
@@ -520,7 +518,7 @@ fn leaving_node_deletes_stale_index_entries() {
     cluster.finish();
 }
 
-/// The joiner's store has room for a few of a page's records at a time.
+/// The joining node's write queue holds only a few of a transfer page's records at a time.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn join_completes_despite_store_backpressure() {
@@ -532,7 +530,7 @@ fn join_completes_despite_store_backpressure() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait_until_settled();
     cluster.finish();
 }
@@ -554,7 +552,7 @@ fn merkle_trees_resize_with_ring_and_still_repair() {
         let digest = cluster.stage(0, &[change]);
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2]);
         }
@@ -623,7 +621,7 @@ fn ring_change_sends_each_record_once_per_new_owner() {
         let digest = cluster.plan_digest(0).expect("a plan");
         cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         cluster.wait_until_settled();
         let after = stored_copies(&cluster);
         let gained = after.difference(&before).count();

@@ -1,4 +1,4 @@
-//! Clusters in which most members are no neighbours, and some node is always down.
+//! Large clusters, in which most members are not heartbeat neighbours and some node is always down.
 
 use quorate_ring::{Partition, Phase, Placement};
 use quorate_sim::{
@@ -39,7 +39,7 @@ fn tenth_of_members_can_be_replaced_under_load() {
     cluster.finish();
 }
 
-/// Gossip needs much longer to declare most members down, because a node that nobody answers doubts itself.
+/// Gossip alone would be much slower, because a node that gets no responses lengthens its own timeouts.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn idle_node_promptly_detects_isolation_and_heal() {
@@ -53,7 +53,7 @@ fn idle_node_promptly_detects_isolation_and_heal() {
     assert_eq!(unreachable_count(&cluster, 0), 0);
 }
 
-/// Each further peer costs two handshakes, which a slow node can afford least.
+/// Each additional peer costs two handshakes, which would add load to a node that may already be slow.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn briefly_isolated_node_does_not_connect_to_all_peers() {
@@ -74,7 +74,7 @@ fn briefly_isolated_node_does_not_connect_to_all_peers() {
     );
 }
 
-/// Gossip reaches the replica through others, so only heartbeats can tell.
+/// Gossip still reaches the replica indirectly, so only heartbeats can detect the cut link.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn requests_detect_cut_link_between_non_neighbours() {
@@ -115,7 +115,7 @@ fn cluster_time_follows_correction_of_all_clocks() {
     }
 }
 
-/// Returns the members that are on no preference list which the staged plan changes.
+/// Returns the members that are not on any preference list affected by the staged plan.
 fn uninvolved_members(cluster: &mut TestCluster) -> Vec<usize> {
     let plan = cluster.request(0, RingRequest::Plan.with_timeout(5_000), 5_000);
     let Some(quorate_wire::Response::Plan(plan)) = plan else {
@@ -132,7 +132,7 @@ fn uninvolved_members(cluster: &mut TestCluster) -> Vec<usize> {
     (1..NODES).filter(|node| !takes_part(*node)).collect()
 }
 
-/// The node returns with the old ring, whose owners must not give it an old value.
+/// The uninvolved node reconnects with the old ring, and must not read a stale value from the former owners.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn ring_change_completes_without_uninvolved_node() {
@@ -148,7 +148,7 @@ fn ring_change_completes_without_uninvolved_node() {
     let before = cluster.config().epoch;
     cluster
         .ring_request(0, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(20_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
     assert!(
@@ -170,7 +170,7 @@ fn ring_change_completes_without_uninvolved_node() {
     let moved = moved.unwrap();
     let latest = cluster.get(0, moved, 3).ops();
     cluster.world.network.restore_links();
-    // It may refuse while it reaches nobody, but the first answer has the last write.
+    // Reads may fail until the node reconnects, but the first successful one must return the last write.
     let mut response = cluster.get(away, moved, 2);
     while response.code().is_some() {
         response = cluster.get(away, moved, 2);
@@ -191,7 +191,7 @@ fn ring_change_waits_for_former_owner() {
     cluster.world.isolate(leaver);
     cluster
         .ring_request(by, commit(&digest))
-        .expect("it is agreed on");
+        .expect("the commit succeeds");
     cluster.wait(30_000);
     assert_eq!(cluster.config().phase, Phase::Moving);
     cluster.world.network.restore_links();

@@ -5,8 +5,8 @@ use quorate_wire::{Condition, ErrorCode};
 
 use super::KEY;
 
-/// With r = 1, a replica that missed a write answers from its own copy. A reader that has seen the
-/// write gets the answer of another replica, or an error.
+/// With r = 1, a replica that missed a write responds from its stale copy. A reader whose context covers the
+/// write instead gets another replica's value, or an error.
 #[test]
 fn session_read_never_returns_older_value() {
     let mut cluster = TestCluster::new(61);
@@ -54,8 +54,7 @@ fn session_read_never_returns_deleted_value() {
     cluster.finish();
 }
 
-/// A write that is cancelled while its coordinator still asks other replicas was certainly not
-/// applied.
+/// A write that is cancelled while its coordinator is still reading from other replicas is never applied.
 #[test]
 fn write_cancelled_before_dot_allocation_is_not_applied() {
     let mut cluster = TestCluster::new(63);
@@ -63,7 +62,7 @@ fn write_cancelled_before_dot_allocation_is_not_applied() {
     cluster.put(a, KEY, None);
     cluster.wait(1_000);
     let before = cluster.get(a, KEY, 3).ops();
-    // The precondition makes the coordinator ask the others, and none answers.
+    // The condition makes the coordinator read from the other replicas, which are unreachable.
     cluster.world.isolate(a);
     let op = cluster.prepare_write(KEY, false, None, Condition::IfAbsent);
     let serial = cluster.start_write(a, op);
@@ -79,7 +78,7 @@ fn write_cancelled_before_dot_allocation_is_not_applied() {
     cluster.finish();
 }
 
-/// Once the coordinator has minted a write's dot, the write completes even if the client cancels it.
+/// Once the coordinator has allocated a write's dot, the write completes even if the client cancels it.
 #[test]
 fn write_cancelled_after_dot_allocation_is_applied() {
     let mut cluster = TestCluster::new(64);

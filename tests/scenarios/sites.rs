@@ -1,4 +1,4 @@
-//! Several sites: each answers by itself, works alone in a network partition, and can be added or given up.
+//! Multi-site clusters: each site serves requests locally, even in a partition, and can be added or removed.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use quorate_wire::{
 };
 
 const MS: u64 = 1_000_000;
-/// The delay between two sites, each way.
+/// The one-way latency between two sites, in nanoseconds.
 const DELAY: u64 = 75 * MS;
 /// The first nodes of the two sites.
 const EU: usize = 0;
@@ -49,7 +49,7 @@ fn two_sites() -> TestCluster {
     TestCluster::with_options(options("eu=3,us=3", "eu=3"))
 }
 
-/// Puts a value that no oracle follows. Returns its error, and how long it took.
+/// Puts a new key that no oracle tracks. Returns the error code, if any, and the latency in nanoseconds.
 fn put(
     cluster: &mut TestCluster,
     node: usize,
@@ -77,7 +77,7 @@ fn put_key(
         timeout_ms: 3_000,
         ..WriteRequest::default()
     });
-    let response = cluster.request(node, put, 3_000).expect("an answer");
+    let response = cluster.request(node, put, 3_000).expect("a response");
     let code = if let Response::Error(error) = response {
         Some(error.code)
     } else {
@@ -86,7 +86,7 @@ fn put_key(
     (code, cluster.world.now - began)
 }
 
-/// Returns a world with few keys, which collects tombstones as soon as all owners agree.
+/// Returns a two-site cluster with few keys, which purges tombstones as soon as all owners agree.
 fn eager_gc_cluster() -> TestCluster {
     let mut options = options("eu=3,us=3", "eu=3");
     options.workload.keys = 10;
@@ -96,7 +96,6 @@ fn eager_gc_cluster() -> TestCluster {
     TestCluster::with_options(options)
 }
 
-/// Commits what is staged.
 fn commit_staged(cluster: &mut TestCluster) {
     let digest = cluster.plan_digest(EU).expect("a plan");
     cluster.ring_request(EU, commit(&digest)).expect("a commit");
@@ -115,7 +114,7 @@ fn stage_placement(cluster: &mut TestCluster, name: &str, counts: &str) {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_acks_locally_and_crosses_to_other_site_once() {
     let mut options = options("eu=3,us=3", "eu=3");
-    // A write that the client sends twice crosses twice.
+    // Disable retries, which would send a write to the other site twice.
     options.workload.retry_after_ack = 0;
     let mut cluster = TestCluster::with_options(options);
     let began = cluster.world.now;
@@ -134,7 +133,7 @@ fn write_acks_locally_and_crosses_to_other_site_once() {
 #[test]
 fn all_sites_write_takes_one_round_trip_or_fails_fast() {
     let mut cluster = two_sites();
-    // The oracles of the usual bucket would not know these writes.
+    // Avoid the default bucket, whose oracles would report these untracked writes.
     let (error, took) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
     assert!(
         error.is_none() && (2 * DELAY..2 * DELAY + 10 * MS).contains(&took),
@@ -201,7 +200,7 @@ fn partitioned_site_serves_after_full_restart() {
                 .all(|node| node.view().is_accepted_by_site_only()
                     && !node.view().is_authoritative())
         );
-        // Only a strong key that lives in one site trusts that site's word for its owners.
+        // Owners registered only within their site serve a strong key only if it has no remote replicas.
         assert_eq!(
             put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(),
             agrees
@@ -233,7 +232,7 @@ fn site_catches_up_within_seconds_after_network_partition() {
     assert_catches_up(two_sites());
 }
 
-/// With a read for each leaf, no node could list a full batch before its peer gives up.
+/// With one disk read per Merkle leaf, listing a full batch of leaves would exceed the peer's timeout.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn site_with_slow_disks_catches_up_after_network_partition() {
@@ -432,7 +431,7 @@ fn all_sites_read_sees_unreplicated_remote_write() {
     let writer = cluster.owner(0, 0);
     (US..6).for_each(|node| cluster.world.network.set_cut(writer, node, true));
     let (op, _) = cluster.put(writer, 0, None);
-    // Of each six requests, the last three ask for all sites.
+    // With these options, the last three of every six requests read from all sites.
     cluster.world.options.sites.client_sites = vec![1];
     cluster.world.options.sites.all_sites_one_in = 2;
     assert!((0..6).any(|_| cluster.get(US, 0, 2).ops() == [op]));
@@ -509,7 +508,7 @@ fn strong_write_in_network_partition_needs_site_with_most_owners() {
     );
 }
 
-/// The site cannot tell an abort from a forced commit that has given its strong keys to the other site.
+/// The partitioned site cannot distinguish an abort from a forced commit that moved its strong keys away.
 #[test]
 fn site_that_missed_abort_rejects_strong_writes_until_heal() {
     let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
@@ -581,7 +580,7 @@ fn node_reports_quorum_availability_per_bucket() {
     }
 }
 
-/// Returns three nodes that have staged other counts for a bucket with this R and W.
+/// Returns three nodes with a staged change to the replica `counts` of a bucket with quorums `r` and `w`.
 fn with_staged_n(r: u8, w: u8, counts: &str) -> TestCluster {
     let mut options = sized_options(&[3], "eu=3", "eu=3");
     options.sites.overlap_quorums = Some((r, w));
@@ -617,7 +616,7 @@ fn raising_n_raises_r_to_keep_quorum_overlap() {
     cluster.wait(10_000);
 }
 
-/// The node that has missed the switch reads its own copy alone, so every write must still reach it.
+/// A node that missed the `Switched` phase still reads only its own copy, so every write must reach it.
 #[test]
 fn write_needs_old_quorum_while_n_shrinks() {
     let mut cluster = with_staged_n(1, 3, "eu=2");
@@ -632,7 +631,7 @@ fn write_needs_old_quorum_while_n_shrinks() {
     };
     let behind = (0..3).find(|node| is_behind(&cluster, *node)).unwrap();
     isolate(&mut cluster, behind);
-    // The decision may be on its way already.
+    // Restart the node, in case the message with the new phase is already in flight.
     cluster.world.crash(behind, Some(100 * MS));
     cluster.wait(4_000);
     assert!(is_behind(&cluster, behind));
@@ -671,7 +670,7 @@ fn strong_write_needs_new_majority_while_n_grows() {
     let mut cluster = TestCluster::with_options(options);
     let (old, _) = cluster.world.layout.strong_record_key(b"k");
     stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=5");
-    // The change cannot end while a member is down.
+    // Crash an owner, so that the ring change stays in the `Moving` phase.
     cluster.world.crash(
         *old.iter().rfind(|node| **node != EU).expect("three owners"),
         None,
@@ -771,7 +770,7 @@ fn strong_feed_ignores_sites_without_its_bucket() {
     );
 }
 
-/// Each start compares the stored Merkle hashes with the records.
+/// The final restart is the check: every start compares the stored Merkle hashes with the records.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_during_placement_change_stores_correct_merkle_hash() {

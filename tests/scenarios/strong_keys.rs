@@ -55,7 +55,7 @@ impl AppendLogs {
         let digest = logs.cluster.stage(0, changes);
         logs.cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         logs
     }
 
@@ -131,7 +131,7 @@ impl AppendLogs {
         panic!("the data does not move");
     }
 
-    /// Checks that the ring lacks `nodes` but has all other founders, and that no node waits for `dead`.
+    /// Checks that the ring lacks `nodes` but has all other initial members, and that none waits for `dead`.
     fn assert_ring_lacks(&mut self, nodes: &[usize], dead: usize) {
         let config = self.cluster.config();
         let processes = &self.cluster.world.processes;
@@ -282,7 +282,7 @@ fn shrinking_ring_pulls_missed_writes_before_reads_switch() {
         let digest = logs.cluster.stage(logs.gateway, &leaves);
         logs.cluster
             .ring_request(logs.gateway, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         for node in missing.clone() {
             logs.cluster.world.start(node);
         }
@@ -296,8 +296,8 @@ fn shrinking_ring_pulls_missed_writes_before_reads_switch() {
     }
 }
 
-/// The operator gives up one of two members as lost. Both had accepted every write, so the other
-/// member continues alone.
+/// The operator force-removes one of two members. Both had accepted every write, so the survivor can continue
+/// alone.
 #[test]
 fn survivor_of_two_members_serves_after_forced_removal() {
     let mut logs = AppendLogs::with_ring_change(15, 1, 3, &[(NodeChange::Join, 1)]);
@@ -352,14 +352,14 @@ fn joining_member_wiped_after_voting_registers_new_data_dir() {
     }
 }
 
-/// A node dies for good during a ring change, and the operator gives it up. That commit aborts the
-/// change while data still moves, and completes it in later phases. No key loses a write, and
-/// tombstones can be collected again.
+/// A node dies permanently during a ring change, and the operator removes it. The removal aborts the change
+/// in the `Moving` phase, and completes it in later phases. No write is lost, and tombstones can be purged
+/// again.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn node_lost_during_ring_change_can_be_removed() {
-    // None of these nodes proposes the step that switches reads to the new ring, so each can die before it
-    // has heard of that step.
+    // None of these nodes proposes the switch of reads to the new ring, so each can die before it sees that
+    // switch.
     let stays = 3;
     let leaves = 4;
     let joins = 5;
@@ -385,7 +385,7 @@ fn node_lost_during_ring_change_can_be_removed() {
             let digest = logs.cluster.stage(2, &[(NodeChange::Remove, lost)]);
             logs.cluster
                 .ring_request(2, commit(&digest))
-                .expect("it is agreed on");
+                .expect("the commit succeeds");
             logs.cluster.wait_until_settled();
             logs.check_all_keys(Phase::Stable);
             let gone = if phase == Phase::Moving {
@@ -398,7 +398,7 @@ fn node_lost_during_ring_change_can_be_removed() {
     }
 }
 
-/// Most members die for good while data moves. A forced commit aborts the ring change, and removes them.
+/// Half the members die while data moves. A forced commit aborts the ring change and removes them.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn majority_lost_during_ring_change_can_be_force_removed() {
@@ -435,7 +435,7 @@ fn members_restart_without_nodes_of_previous_ring() {
             logs.crash_and_wait(5);
             logs.cluster
                 .ring_request(0, RingRequest::Abort)
-                .expect("it is taken back");
+                .expect("the change is aborted");
         }
         logs.cluster.wait_until_settled();
         for node in 0..6 {
@@ -462,7 +462,7 @@ fn dead_nodes_can_be_removed_consecutively() {
         let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 2)]);
         logs.cluster
             .ring_request(0, commit(&digest))
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         logs.crash_and_wait(3);
         let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 3)]);
         let request = if force {
@@ -472,21 +472,21 @@ fn dead_nodes_can_be_removed_consecutively() {
         };
         logs.cluster
             .ring_request(0, request)
-            .expect("it is agreed on");
+            .expect("the commit succeeds");
         logs.cluster.wait_until_settled();
         logs.assert_ring_lacks(&[2, 3], 2);
         logs.check_all_keys(Phase::Stable);
     }
 }
 
-/// A node learns from its reads how long each owner takes to answer.
+/// A node measures each owner's latency from its strong reads.
 #[test]
 fn strong_reads_avoid_slow_owner() {
     for slow in [1, 2] {
         let mut options = Options::fault_free(13);
         options.nodes = 3;
         let mut logs = AppendLogs::with(options, 3);
-        // Reads of other buckets measure both peers once.
+        // A read from another bucket provides an initial latency sample for both peers.
         logs.cluster.get(0, 0, 3);
         let mut time_reads = |slow, reads| {
             logs.cluster.world.network.slow_down(slow, 20);
@@ -503,7 +503,7 @@ fn strong_reads_avoid_slow_owner() {
     }
 }
 
-/// With one owner for each key, only a proposer can refuse. Its operator must see that in the metrics.
+/// With one owner per key, only the proposer can reject a write, so it must report that in its metrics.
 #[test]
 fn proposer_reports_limit_that_caused_rejection() {
     let mut options = Options::fault_free(14);
@@ -528,7 +528,7 @@ fn proposer_reports_limit_that_caused_rejection() {
     assert!(failed.count() > 0 && has_rejected(&cluster));
 }
 
-/// The replica that reads have preferred stops, and no write has measured it.
+/// Pauses the replica that reads prefer. No write runs meanwhile to reveal its increased latency.
 #[test]
 fn strong_read_is_hedged_when_preferred_replica_pauses() {
     let mut cluster = TestCluster::new(460);

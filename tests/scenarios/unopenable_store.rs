@@ -76,7 +76,7 @@ fn start_unopenable(cluster: &mut TestCluster, node: usize) -> Result<(), Rebuil
     Ok(())
 }
 
-/// The oracles excuse losses after a store was set aside, so this checks the values itself.
+/// Checks that every key has three copies, because the oracles exempt losses after a store is set aside.
 fn assert_fully_replicated(mut cluster: TestCluster) {
     cluster.wait(10_000);
     for key in 0..KEYS {
@@ -100,7 +100,7 @@ fn unopenable_store_is_rebuilt_once_other_replicas_are_up() {
         start_unopenable(&mut cluster, 0),
         Err(RebuildBlocker::Unresponsive(node_name(1)))
     );
-    // Two corrupt nodes do not rely on each other.
+    // Two nodes with unopenable stores must not count on each other for a rebuild.
     assert_eq!(
         start_unopenable(&mut cluster, 1),
         Err(RebuildBlocker::Unresponsive(node_name(0)))
@@ -220,7 +220,7 @@ fn store_failures_during_other_rebuilds_lose_no_record() {
             let is_kept = start_unopenable(&mut cluster, node).is_err();
             outcomes[usize::from(is_kept)] += 1;
             if is_kept {
-                // The operator has repaired the files.
+                // Restart with the old store, as if the operator had repaired its files.
                 cluster.world.start(node);
             }
             cluster.wait(1 << rng.between(1, 8));

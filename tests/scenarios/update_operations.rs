@@ -1,4 +1,4 @@
-//! What sets, counters, renewals and indexes keep on the disk.
+//! The stored state that results from set, counter, renewal and index updates.
 
 use quorate_core::{
     model::versions::{VersionSet, listing_digest},
@@ -117,7 +117,7 @@ fn read(cluster: &mut TestCluster, r: u8) -> GetReply {
     got
 }
 
-/// Deletes what a read has seen, through the first node.
+/// Deletes the versions in `seen`, through the first node.
 fn remove(cluster: &mut TestCluster, seen: GetReply) {
     let delete = WriteRequest {
         value: None,
@@ -131,7 +131,7 @@ fn remove(cluster: &mut TestCluster, seen: GetReply) {
     );
 }
 
-/// The first attempt of an add stays on a node that is cut off. The others apply its retry, and remove it.
+/// An add's first attempt reaches only an isolated node. The others apply its retry, and then a remove.
 #[test]
 fn delayed_add_attempt_does_not_revive_removed_set_member() {
     for earlier in [1, 10] {
@@ -172,7 +172,7 @@ fn ttl_renewal_changes_digest_but_loses_to_concurrent_delete() {
     assert_eq!(read(&mut cluster, 5).siblings, []);
 }
 
-/// One side removes the first attempt of an add. On the other, its retry meets another add.
+/// One side of a partition applies an add and removes it. The other applies a new add, and the first's retry.
 #[test]
 fn set_add_survives_concurrent_remove() {
     let mut cluster = with_bucket(Mode::Siblings, true);
@@ -251,7 +251,7 @@ fn strong_patch_honours_conditions_keeps_expiry_and_applies_once() {
     assert!(stored.expires_at_ms.is_some() && stored.content_type.is_some());
 }
 
-/// A node that has missed a write asks the others before it renews.
+/// A node reads from other replicas before renewing, because it may have missed a write.
 #[test]
 fn ttl_renewal_revives_no_expired_or_deleted_value() {
     for mode in [Mode::Siblings, Mode::Strong] {
@@ -320,7 +320,7 @@ fn retried_increment_changes_hash_and_is_not_compacted_early() {
     );
 }
 
-/// The disk refuses the first of two writes with the same term, and takes the second.
+/// The disk rejects the first of two writes with the same index term, and accepts the second.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn index_entry_is_written_after_earlier_write_of_same_term_fails() {

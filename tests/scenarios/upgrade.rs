@@ -117,7 +117,7 @@ fn finalize_ignores_dead_node_with_staged_join() {
     cluster.ring_request(0, commit(&digest)).unwrap();
     cluster.wait_until_settled();
     cluster.stage(0, &[(NodeChange::Join, 4)]);
-    // A restart forgets that the node was down.
+    // Restart the members, so that they forget that the removed node is down.
     for node in 0..4 {
         cluster.world.crash(node, None);
         cluster.world.start(node);

@@ -1,4 +1,4 @@
-//! Sloppy quorums keep the copies of a write in different zones, but never fail for lack of a zone.
+//! Sloppy quorums spread a write's copies across zones, but still succeed if only one zone is reachable.
 
 use std::collections::BTreeSet;
 

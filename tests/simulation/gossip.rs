@@ -1,9 +1,9 @@
 //! Measures the failure detector at scale: up to 200 nodes, 30 % loss, and paused processes.
 //!
-//! The simulation has one queue of deliveries and timers, one seed, and messages of their real
-//! size. It prints what it measures (`--nocapture`). It asserts that traffic does not grow with the
-//! cluster, that no live node stays down once the loss stops, and that a slow process rarely makes
-//! others suspect healthy nodes.
+//! The simulation is seeded, has one queue of deliveries and timers, and encodes messages to measure their
+//! real size. Use `--nocapture` to see the results. It asserts that traffic per node does not grow with the
+//! cluster, that no live node stays marked down after packet loss ends, and that a slow process rarely causes
+//! healthy nodes to be suspected.
 
 #![expect(
     clippy::unwrap_used,
@@ -157,8 +157,8 @@ fn cpu_starved_nodes_cause_few_false_suspicions() {
         with.0, with.1, without.0, without.1
     );
     assert!(with.0 <= 17, "few are suspected");
-    assert!(with.0 * 2 <= without.0, "its own health comes first");
-    assert_eq!(with.1, 0, "nobody healthy is thought down");
+    assert!(with.0 * 2 <= without.0, "the multiplier halves suspicions");
+    assert_eq!(with.1, 0, "no healthy node is marked down");
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn long_paused_node_suspects_no_healthy_peers() {
     assert_eq!(
         world.down_observer_count(4),
         19,
-        "it is gone as far as they can tell"
+        "all peers mark the paused node as down"
     );
     world.resume(4);
     world.run(Duration::from_secs(30));

@@ -43,11 +43,11 @@ fn rings_smaller_than_n_violate_no_guarantee() {
     assert_no_violation(&summary);
 }
 
-/// Property W12: shifting all wall clocks by the same amount changes no dot and no answer. Clocks
-/// that differ between nodes are a class of fault, and may change the timing of answers.
+/// Property W12: shifting all wall clocks by the same amount changes no dot and no response. Skew between
+/// nodes is a separate fault class, and may change the timing of responses.
 ///
-/// So may the date in an id: the id's hash decides when a record sheds old ids, and a record's size paces its
-/// transfer. With such ids, the shifted run must only keep all promises.
+/// Timestamps in operation ids also affect timing: an id's hash decides when a record evicts old ids, and a
+/// record's size paces its transfer. With such ids, the shifted run need only violate no guarantee.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn shifting_all_wall_clocks_changes_no_outcome() {

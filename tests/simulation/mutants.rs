@@ -1,5 +1,5 @@
-//! Every mutant must still match the source lines that it patches: whoever changes these lines
-//! must update the mutant.
+//! Every mutant must still match the source lines that it patches. If you change those lines, update the
+//! mutant.
 //!
 //! `quorate-sim strength` checks that each mutant is found, which takes too long for a test.
 

@@ -1,5 +1,5 @@
-//! Rings that change under load: no acknowledged write is lost, reads never go back, there is one
-//! history of rings, and in the end each node holds only its own records.
+//! Ring changes under load: no acknowledged write is lost, reads are monotonic, the ring history never forks,
+//! and each node ends up with only the records that it owns.
 
 use std::collections::BTreeMap;
 
@@ -34,14 +34,14 @@ fn run_ring_changes(seed: u64, is_fault_free: bool) -> u64 {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn nodes_join_leave_and_are_replaced_under_load() {
     let changed: u64 = (0..8).map(|seed| run_ring_changes(seed, true)).sum();
-    assert!(changed > 20, "only {changed} changes came to their end");
+    assert!(changed > 20, "only {changed} changes were completed");
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn ring_changes_complete_under_mixed_faults() {
     let changed: u64 = (100..130).map(|seed| run_ring_changes(seed, false)).sum();
-    assert!(changed > 10, "only {changed} changes came to their end");
+    assert!(changed > 10, "only {changed} changes were completed");
 }
 
 #[test]
@@ -84,9 +84,8 @@ fn time_until_stable(cluster: &mut TestCluster, digest: &str) -> (u64, u64) {
     (stable / MS, (cluster.world.now - before) / MS)
 }
 
-/// Measures how long a ring of a hundred nodes takes from the commit until it is stable on every
-/// node. No data is stored, so only the agreement and its spreading count. `QUORATE_LOSS` is the
-/// share of messages that are lost, in percent.
+/// Measures the time from a commit until the ring is stable on all 100 nodes. No data is stored, so this
+/// measures only consensus and propagation. `QUORATE_LOSS` sets the message loss in percent.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn hundred_node_ring_stabilizes_after_changes() {
@@ -99,7 +98,7 @@ fn hundred_node_ring_stabilizes_after_changes() {
             cluster.wait(10);
         }
         eprintln!(
-            "{percent} % lost: founded together, {} ms from the start of all",
+            "{percent} % lost: bootstrapped in {} ms",
             cluster.world.now / MS
         );
         let some: Vec<_> = (0..10)
@@ -114,7 +113,7 @@ fn hundred_node_ring_stabilizes_after_changes() {
             let digest = cluster.stage(0, changes);
             let (stable, reported) = time_until_stable(&mut cluster, &digest);
             eprintln!(
-                "{percent} % lost: {what}, stable after {stable} ms, told after {reported} ms"
+                "{percent} % lost: {what}, stable after {stable} ms, reported after {reported} ms"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Everybody who sends requests to the simulated cluster, and the [`history`] of these requests.
+//! The simulated clients and operators, and the [`history`] of their requests.
 
 pub(crate) mod bucket_changes;
 pub(crate) mod bulk_loads;

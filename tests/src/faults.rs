@@ -1,5 +1,5 @@
-//! The faults of a run. The [`nemesis`] chooses them at random times, and `injection` carries them out.
-//! The other modules time their faults by what the cluster is doing.
+//! Fault injection. The [`nemesis`] chooses faults at random times, and `injection` applies them. The other
+//! modules trigger faults on specific cluster activity.
 
 mod corruption;
 mod disk_loss;

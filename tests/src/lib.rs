@@ -8,7 +8,7 @@
 
 #![allow(
     clippy::missing_panics_doc,
-    reason = "a panic here is a defect of the simulator, or a broken promise of the product"
+    reason = "a panic here is a defect of the simulator, or a violated guarantee"
 )]
 
 pub mod clients;

@@ -1,7 +1,7 @@
-//! `quorate-sim`: runs one seed or many, and reports broken promises.
+//! `quorate-sim`: runs one or many seeds, and reports violated guarantees.
 //!
-//! Exit codes: 0 for success, 1 for a broken promise (the last line repeats the run), 2 for wrong
-//! usage.
+//! Exit codes: 0 for success, 1 for a violation (the last line of output reproduces the run), 2 for a usage
+//! error.
 
 use std::{
     env,
@@ -32,7 +32,7 @@ use quorate_sim::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Simulates whole clusters from a seed, and checks what they promise.
+/// Simulates whole clusters from a seed, and checks their guarantees.
 #[derive(Parser)]
 #[command(version)]
 struct Cli {
@@ -46,66 +46,66 @@ enum SimCommand {
     Run {
         #[command(flatten)]
         run: RunArguments,
-        /// Print everything that happens.
+        /// Print a trace of all events.
         #[arg(long)]
         trace: bool,
-        /// If it fails, look for a smaller run that fails as well.
+        /// On failure, search for a smaller run that also fails.
         #[arg(long)]
         shrink: bool,
     },
-    /// Run seed after seed.
+    /// Run consecutive seeds.
     Soak {
-        /// How long, by the wall clock.
+        /// Stop after this many minutes of real time.
         #[arg(long, required_unless_present = "seeds")]
         minutes: Option<u64>,
-        /// How many seeds.
+        /// Stop after this many seeds.
         #[arg(long)]
         seeds: Option<u64>,
-        /// Threads.
+        /// Number of threads.
         #[arg(long, default_value_t = 1)]
         jobs: usize,
-        /// First seed; from the clock if absent.
+        /// First seed. Defaults to a value derived from the current time.
         #[arg(long)]
         seed: Option<u64>,
         /// Do not look for a smaller run when a run fails.
         #[arg(long)]
         no_shrink: bool,
     },
-    /// Run one seed twice and compare.
+    /// Run one seed twice to check that the simulator is deterministic.
     Meta {
         #[command(flatten)]
         run: RunArguments,
     },
-    /// Repeat a failure from the line that it printed.
+    /// Reproduce a failure from the replay line that it printed.
     Replay {
-        /// The line, whole or from `seed=` on.
+        /// The replay line, either complete or starting at `seed=`.
         line: Vec<String>,
-        /// Print everything that happens.
+        /// Print a trace of all events.
         #[arg(long)]
         trace: bool,
     },
     /// Print the hash of each run. Equal hashes before and after a change of the sources show that
     /// the nodes behave the same. `.ci/same-runs` compares two commits.
     Hashes {
-        /// How many seeds.
+        /// Number of seeds.
         #[arg(long, default_value_t = 1000)]
         seeds: u64,
         /// First seed.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Threads.
+        /// Number of threads.
         #[arg(long, default_value_t = 1)]
         jobs: usize,
     },
     /// Measure an idle cluster, and replace a tenth of its members under a verified load.
     Scale {
-        /// The members of the ring.
+        /// Number of members in the ring.
         #[arg(long, value_parser = clap::value_parser!(u16).range(3..=1_000))]
         nodes: u16,
     },
     /// Search small models of the protocol exhaustively.
     Search {
-        /// How many steps deep.
+        /// Maximum number of steps in a history.
         #[arg(long, default_value_t = 9)]
         depth: usize,
     },
@@ -117,19 +117,19 @@ enum SimCommand {
         /// Seeds to try for a mutant before the scenarios.
         #[arg(long, default_value_t = 500)]
         seeds: u64,
-        /// Threads.
+        /// Number of threads.
         #[arg(long, default_value_t = 1)]
         jobs: usize,
-        /// Directory for the copy and its builds.
+        /// Directory for the mutated copy of the sources and its builds.
         #[arg(long)]
         scratch: Option<PathBuf>,
         /// The root of the workspace whose sources are copied.
         #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
         source: PathBuf,
-        /// Skip the bugs that the last run with this directory has found.
+        /// Skip the mutants that the previous run in this scratch directory detected.
         #[arg(long)]
         resume: bool,
-        /// Give a mutant up after this many seeds and tests.
+        /// Report a mutant as missed after this many seeds and tests.
         #[arg(long)]
         tries: Option<usize>,
         /// Only write the copy with all mutants, to compile it or to try one by hand.
@@ -146,16 +146,16 @@ struct RunArguments {
     /// Keep the options of the seed, but make other random choices during the run.
     #[arg(long, default_value_t = 0)]
     variant: u64,
-    /// Simulated seconds with faults, instead of the usual ones.
+    /// Inject faults for this many simulated seconds, instead of the seed's default.
     #[arg(long, conflicts_with = "minutes")]
     seconds: Option<u64>,
-    /// Simulated minutes with faults.
+    /// Inject faults for this many simulated minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Do not encode messages.
+    /// Pass messages between nodes without serializing them.
     #[arg(long)]
     no_encode: bool,
-    /// Faults that no seed draws by itself, separated by commas.
+    /// Additional data directory faults, separated by commas.
     #[arg(long, default_value = "")]
     extras: String,
 }
@@ -247,7 +247,7 @@ fn scale(nodes: usize) -> ExitCode {
         "an idle node sends {messages:.1} messages a second, to {peers:.1} peers"
     ));
     cluster.finish();
-    print_line("no promise is broken");
+    print_line("no guarantee is violated");
     ExitCode::SUCCESS
 }
 
@@ -287,7 +287,7 @@ fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<
         let simulated = simulated.fetch_add(seconds, Ordering::Relaxed) + seconds;
         if runs.is_multiple_of(100) {
             print_error(&format!(
-                "{runs} runs, {simulated} simulated s, no promise broken"
+                "{runs} runs, {simulated} simulated s, no violations"
             ));
         }
     })
@@ -322,7 +322,7 @@ fn exit_code(outcome: Result<bool, MutationError>) -> ExitCode {
 
 fn search_models(depth: usize) -> ExitCode {
     for (question, reports) in [
-        ("minting dots", model_check::dot_allocation(depth, &[])),
+        ("allocating dots", model_check::dot_allocation(depth, &[])),
         ("repeating requests", model_check::retries(depth)),
     ] {
         print_line(&format!("{question}, depth {depth}\n{reports}"));
@@ -340,7 +340,7 @@ fn search_models(depth: usize) -> ExitCode {
             return ExitCode::from(1);
         }
     }
-    print_line("deleting and collecting a key, to the end; then without each rule");
+    print_line("deleting and purging a key, to the end; then without each rule");
     let outcome = model_check::gc::gc(3, None);
     print_line(&outcome.to_string());
     if outcome.violation.is_some() {

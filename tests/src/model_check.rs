@@ -8,12 +8,12 @@
 //! is a shortest one. The families of faults (hand-off and drop, a node that loses the key, a power cut
 //! between send and fsync) are searched separately, because each alone allows a greater depth.
 //!
-//! *Lost* means: a write was acknowledged, a replica that had it on disk never lost it, no known write had
-//! seen it, and yet it is missing when all replicas are merged.
+//! A write is *lost* if it is missing from the merge of all replicas, although it was acknowledged, one of
+//! its durable copies was never destroyed, and no surviving write had seen it.
 //!
-//! A search without one of the minting rules (the rules that keep dots unique) must find a loss, and a search
-//! with all rules none. The rules are left out here, by composing the product's predicates: the product has
-//! no switch for that.
+//! The dot allocation rules keep dots unique. A search that omits any of them must find a lost write, and a
+//! search with all of them must not. The production code cannot disable a rule, so the model does it by
+//! composing the individual predicates.
 
 mod cluster_model;
 mod explore;
@@ -45,7 +45,7 @@ impl Reports {
             .find_map(|report| report.lost_write.as_ref())
     }
 
-    /// Returns the first broken promise of any kind.
+    /// Returns the first violation of any kind.
     #[must_use]
     pub fn violation(&self) -> Option<&Counterexample> {
         self.families.iter().find_map(SearchReport::violation)
@@ -58,16 +58,15 @@ impl fmt::Display for Reports {
     }
 }
 
-/// Searches all histories of up to `depth` steps without the given minting rules (the rules that keep dots
-/// unique). If no rule is left out, it searches every family of faults, otherwise those that need the rules.
-/// Families with more states are searched some steps less deep (see [`FaultFamily::depth_reduction`]). All run in
-/// parallel.
+/// Searches all histories of up to `depth` steps, with the dot allocation rules in `rules_off` disabled. It
+/// searches the fault families that need these rules, or all families if `rules_off` is empty. Families run
+/// in parallel, and those with more states use a lower depth (see [`FaultFamily::depth_reduction`]).
 ///
 /// With all rules and two idle cores, depth 9 takes about ten seconds, and depth 10 less than a minute.
 ///
 /// # Panics
 ///
-/// Never: the searches it waits for do not panic.
+/// If a search thread panics.
 #[must_use]
 pub fn dot_allocation(depth: usize, rules_off: &[NewActorRule]) -> Reports {
     let families = if rules_off.is_empty() {

@@ -1,8 +1,8 @@
 //! Mutation testing: inserts mutants in a copy of the sources, and checks that the tests find them.
 //!
 //! [`runner`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
-//! sources ([`scratch`]), enables one mutant at a time, and runs a [`detector`]. The switches exist only in that
-//! copy, not in the product.
+//! sources ([`scratch`]), enables one mutant at a time, and runs a [`detector`]. The run-time switches exist
+//! only in that copy.
 
 pub mod detector;
 pub mod mutant;

@@ -1,7 +1,7 @@
 //! Everything that can differ between two runs, all drawn from the seed.
 //!
 //! An even seed gives a *mixed* run, which combines many features and classes of fault. An odd seed gives a
-//! *focused* run, which has few of them (see `swarm`). No seed damages all copies of a key (see `nemesis`),
+//! *focused* run, which has few of them (see `swarm`). No seed corrupts all copies of a key (see `nemesis`),
 //! so every failure of an oracle is a bug.
 
 mod basics;
@@ -38,15 +38,15 @@ pub struct FaultClasses {
     pub pause: bool,
     /// Links are cut, in one or both directions.
     pub partition: bool,
-    /// Once in the run, a node is cut off for longer than the protocols' longest waits.
+    /// Once per run, a node is partitioned for longer than any protocol timeout or grace period.
     pub long_outage: bool,
     /// Wall clocks jump.
     pub clock: bool,
     /// A disk becomes slow for a while.
     pub slow_disk: bool,
-    /// The reads of a disk hang for seconds, while its writes go on.
+    /// A disk's reads hang for seconds, while its writes continue.
     pub hanging_reads: bool,
-    /// Stored records are damaged.
+    /// Stored records are corrupted.
     pub bit_rot: bool,
     /// A sync fails, which must stop the process.
     pub fsync_error: bool,
@@ -54,7 +54,7 @@ pub struct FaultClasses {
     pub silent_loss: bool,
     /// A record is replaced by that of another key.
     pub misdirected: bool,
-    /// A disk refuses writes for a while.
+    /// A disk rejects writes for a while.
     pub disk_full: bool,
     /// Disks are nearly full for a while, each at its own time. A node with such a disk does not act as the
     /// coordinator of puts.
@@ -66,8 +66,8 @@ pub struct FaultClasses {
     pub partial_partitions: bool,
     /// Many requests arrive at one instant.
     pub overload: bool,
-    /// One replica's record of a key is damaged just when the second replica has missed writes and the third
-    /// is cut off.
+    /// One replica's record of a key is corrupted just when the second replica has missed writes and the
+    /// third is cut off.
     pub corrupt_amid_partitions: bool,
     /// Several disks become slow, and then their machines lose power with many writes in flight.
     pub brownout: bool,
@@ -83,8 +83,8 @@ pub struct FaultClasses {
     /// A node gets a new data directory and restarts twice while another member is down, so that this member
     /// misses the replacement.
     pub missed_replacement: bool,
-    /// A node crashes just when the members agree that its data directory is lost, while it sets its old
-    /// records aside.
+    /// A node crashes while it quarantines its records, just after the members have declared its data
+    /// directory lost.
     pub crash_in_quarantine: bool,
     /// The node that loses its data directory is not in the ring yet, and the loss often happens while it
     /// joins.
@@ -94,7 +94,7 @@ pub struct FaultClasses {
 }
 
 impl FaultClasses {
-    /// Returns whether single records are damaged or lost, on one replica of each key.
+    /// Returns whether single records are corrupted or lost, on one replica of each key.
     #[must_use]
     pub const fn corrupts_records(&self) -> bool {
         self.bit_rot || self.silent_loss || self.misdirected
@@ -118,7 +118,7 @@ pub struct NetOptions {
     pub duplicate: u32,
     /// Whether one message may overtake another on the same link.
     pub reorder: bool,
-    /// Lost requests and lost answers of clients, per million.
+    /// Lost requests and lost responses of clients, per million.
     pub client_loss: u32,
     /// How many times longer messages take on the slowest link than on the fastest.
     pub latency_spread: u64,
@@ -188,7 +188,7 @@ pub struct WorkloadOptions {
     pub forged_contexts: u32,
     /// Requests with a very short timeout, per million.
     pub short_timeouts: u32,
-    /// Writes that are sent to a second node before the first can have answered, per million.
+    /// Writes that are also sent to a second node while the first attempt is pending, per million.
     pub hedged_writes: u32,
     /// Acknowledged writes whose operation id is used again for another write, per million.
     pub reused_ids: u32,
@@ -199,15 +199,15 @@ pub struct WorkloadOptions {
     pub primary_quorum: u32,
     /// Puts whose values expire, per million.
     pub expiring: u32,
-    /// The longest ttl, in milliseconds.
+    /// The longest TTL, in milliseconds.
     pub ttl_max_ms: u64,
     /// How many gets per million carry the causal context that their client last received for the key.
     pub sessions: u32,
-    /// The most operations in a client's batch. With zero, no messages share a frame either.
+    /// The most operations in a client's batch. Zero also disables the batching of peer messages.
     pub batch_max: usize,
-    /// How many of the last keys stay unused until a page of writes creates them.
+    /// The number of keys, at the end of the key list, that stay unused until a write batch creates them.
     pub batch_keys: usize,
-    /// Requests that are cancelled before or just after their answer, per million.
+    /// Requests that are cancelled before or just after their response, per million.
     pub cancelled: u32,
     /// The chance, per million, that a client fills a key with siblings whenever a fault is injected.
     pub sibling_floods: u32,
@@ -235,7 +235,7 @@ pub struct StrongOptions {
     pub expiring: u32,
     /// How many requests per million the client abandons early, before the node's timeout.
     pub cancellations: u32,
-    /// How many unanswered requests per million the client retries.
+    /// How many failed or timed-out requests per million the client retries.
     pub retry: u32,
     /// The longest pause of a client before it retries a request, in nanoseconds.
     pub retry_delay_max: u64,
@@ -243,7 +243,7 @@ pub struct StrongOptions {
     pub late_vote_chance: u32,
     /// The longest extra delay of a late Paxos vote or proposal, in nanoseconds.
     pub vote_delay_max: u64,
-    /// Operations during which the key's record is damaged, per million.
+    /// Operations during which the key's record is corrupted, per million.
     pub corruption: u32,
     /// Whether half of the clients speak the Redis protocol.
     pub redis: bool,
@@ -297,7 +297,7 @@ pub struct AntiEntropyOptions {
 
 /// The options of one run. Times are in nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "a run has each or not")]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Options {
     /// The source of all random choices.
     pub seed: u64,
@@ -336,7 +336,7 @@ pub struct Options {
     pub nemesis: NemesisOptions,
     /// How often anti-entropy runs.
     pub anti_entropy: AntiEntropyOptions,
-    /// The circles of gossip's neighbours. With one, even a ring of five has members that are no neighbours.
+    /// The number of gossip neighbour rings. With one, not all members are neighbours even among five nodes.
     pub gossip_circles: usize,
     /// The resource limits and timeouts with which every node is configured.
     pub limits: Limits,
@@ -364,8 +364,8 @@ pub struct Options {
     pub strong: StrongOptions,
     /// Whether the cluster starts with the previous release, and is upgraded during the run.
     pub upgrades: bool,
-    /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
-    /// without changing its other random choices.
+    /// The fault classes that are drawn but not injected. This simplifies a failing run without changing its
+    /// other random choices.
     pub disabled_faults: Vec<&'static str>,
 }
 
@@ -438,8 +438,8 @@ impl Options {
             .with_corrupt_transfers()
     }
 
-    /// Adds faults of whole data directories, which strike one node. Switches off other damage to
-    /// disks, because it could hit the last copy.
+    /// Adds faults of whole data directories, which affect one node. Disables other disk corruption, because
+    /// it could destroy the last copy.
     #[must_use]
     pub fn with_dir_faults(mut self, faults: DirFaults) -> Self {
         if faults != DirFaults::NONE {
@@ -455,9 +455,9 @@ impl Options {
         self
     }
 
-    /// Returns true if faults may set this node's wall clock wrong. In runs that use timestamps, ttls or
-    /// strong keys, only node 0 qualifies, so that the other clocks outvote it. That takes three members,
-    /// so no node qualifies if the ring begins with fewer, or if the death of a node may leave fewer.
+    /// Returns whether faults may skew this node's wall clock. In runs that depend on cluster time, only node
+    /// 0 qualifies, so that the other clocks outvote it. That takes three members, so no node qualifies if
+    /// the ring starts with fewer, or if a node loss may leave fewer.
     #[must_use]
     pub const fn may_skew_clock(&self, node: usize) -> bool {
         let needs_time =
@@ -510,7 +510,7 @@ impl Options {
 }
 
 impl WorkloadOptions {
-    /// Returns how long a client waits for the answer to a request, in nanoseconds: the timeout plus a
+    /// Returns how long a client waits for the response to a request, in nanoseconds: the timeout plus a
     /// quarter.
     #[must_use]
     pub fn client_timeout(&self) -> u64 {

@@ -1,12 +1,11 @@
-//! The oracles, one file for each promise: they decide whether a run has broken it.
+//! The oracles, each of which checks one guarantee throughout a run.
 //!
-//! An oracle knows what clients learn, which dots nodes mint, what nodes say to each other, and, for
-//! promises about disks, what is synced there. It never asks a state machine for its opinion, except
-//! for the ring that it has adopted and the clocks that it has heard. Each oracle is incremental: the
-//! cost of an event does not grow with the length of the run.
+//! Oracles observe client responses, dot allocations, peer messages and synced disk contents. They do not
+//! rely on a node's internal state, except for its adopted ring and its clock readings. Each oracle is
+//! incremental: the cost of an event does not grow with the length of the run.
 //!
-//! Labels such as P1 name the promises that `tests/README.md` lists. Labels such as W2 name invariants
-//! behind these promises; each oracle states those that it checks.
+//! Labels such as P1 refer to the guarantees listed in `tests/README.md`. Labels such as W2 refer to the
+//! invariants behind them; each oracle states the invariants that it checks.
 
 pub mod availability;
 pub mod buckets;
@@ -74,14 +73,14 @@ pub use self::exemptions::ExemptionCounts;
 pub(crate) use self::exemptions::{exempt, exempt_if};
 use crate::clients::history::OpIndex;
 
-/// A violation of one of the store's guarantees (*promises*), as found by an oracle.
+/// A violation of one of the store's guarantees, as detected by an oracle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The oracle and the promise, for example `durability (P1)`.
+    /// The name and label of the guarantee, for example `durability (P1)`.
     pub guarantee: &'static str,
     /// When an oracle found the violation, in simulated nanoseconds.
     pub at: u64,
-    /// What happened.
+    /// A description of the violation.
     pub detail: String,
 }
 
@@ -106,15 +105,15 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The verdict of an oracle.
+/// The result of an oracle's check.
 pub type CheckResult = Result<(), Violation>;
 
-/// The siblings in one answer of a node, each identified by the write that created it.
+/// The siblings in one response of a node, each identified by the write that created it.
 #[derive(Clone, Debug)]
 pub struct SiblingList {
-    /// The index of the key that the answer is about.
+    /// The index of the key that the response is about.
     pub key: u32,
-    /// When the node sent the answer, in simulated nanoseconds.
+    /// When the node sent the response, in simulated nanoseconds.
     pub at: u64,
     /// The operation that wrote each sibling.
     pub ops: Vec<OpIndex>,

@@ -50,12 +50,12 @@ pub enum Input {
     Cancel(u64),
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its response.
 #[derive(Debug)]
 pub struct OpenRequest {
     /// The client's attempt.
     pub attempt: Box<Attempt>,
-    /// Simulated time by which the node must answer the request.
+    /// Simulated time by which the node must respond to the request.
     pub deadline: u64,
 }
 
@@ -96,13 +96,13 @@ pub struct Process {
     pub is_disk_low: bool,
     /// Whether the process is paused.
     pub paused: bool,
-    /// True if only its site has accepted the process. `machine` cannot say so while it is lent out.
+    /// Whether the process is registered only within its site. Cached for use while `machine` is taken out.
     pub(crate) is_site_only: bool,
     /// Inputs that arrived during the pause.
     pub backlog: VecDeque<Input>,
     /// When the earliest scheduled timer fires.
     pub timer: Option<u64>,
-    /// Requests that the node has not answered yet.
+    /// The client requests that still await a response, by request id.
     pub open_requests: BTreeMap<u64, OpenRequest>,
     /// Number of requests so far; also the source of request ids.
     pub requests: u64,
@@ -142,7 +142,7 @@ impl Process {
     ///
     /// # Panics
     ///
-    /// If the product refuses a data directory that the simulator knows to be sound.
+    /// If the node rejects a data directory that the simulator knows to be intact.
     pub fn start(&mut self, now: u64, ring: &Arc<Ring>, run: &Options, known: &[Member]) {
         assert!(self.machine.is_none(), "one process per directory");
         let opened = self.disk.reopen();
@@ -173,7 +173,7 @@ impl Process {
         let read = |key| {
             Ok::<_, RingDecodeError>(self.disk.synced(Table::Meta, key).or_else(|| initial(key)))
         };
-        let stored_ring = StoredRing::read(read).expect("what this disk says of the ring is sound");
+        let stored_ring = StoredRing::read(read).expect("the stored ring is intact");
         let options = NodeOptions {
             me: self.id,
             initial_ring: Arc::clone(ring),
@@ -191,7 +191,7 @@ impl Process {
             seed: self.rng.next_u64(),
         };
         let mut node =
-            Node::new(options, self.clock.moment(now)).expect("a node starts on a sound directory");
+            Node::new(options, self.clock.moment(now)).expect("a node starts on an intact directory");
         node.handle_known_members(&KnownMembers {
             configured: known.to_vec(),
             stored: self.disk.synced(Table::Meta, META_MEMBERS_KEY),
@@ -209,7 +209,7 @@ impl Process {
     }
 
     /// Kills the process. Its memory is lost, and so may be writes that were not synced. Returns
-    /// the requests that will never be answered.
+    /// the requests that will never get a response.
     pub fn crash(&mut self) -> Vec<OpenRequest> {
         self.machine = None;
         self.paused = false;

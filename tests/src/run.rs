@@ -1,9 +1,9 @@
-//! The course of a run: first a phase with faults, then a phase in which the cluster must recover.
+//! Executes a run: a fault phase, followed by a recovery phase.
 //!
-//! In the first phase, clients work and the nemesis strikes. Then all faults end, all nodes start,
-//! and clients finish. All replicas of every key must become equal within a bounded time, although
-//! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
-//! and the last oracles check the final state.
+//! In the fault phase, clients send requests while the nemesis injects faults. Then all faults end, all nodes
+//! start, and clients finish. All replicas must converge within a bounded time without any reads. Finally
+//! every key is read from all its replicas, the Merkle trees must agree, and the oracles check the final
+//! state.
 
 pub mod disabled_faults;
 mod final_writes;
@@ -41,8 +41,8 @@ pub struct Report {
     pub options_hash: u64,
     /// Hash of all events of the run.
     pub hash: u64,
-    /// A hash of the answers that clients received and the dots that nodes created, to compare the results of
-    /// two runs.
+    /// A hash of the responses that clients received and the dots that nodes created, to compare the results
+    /// of two runs.
     pub history_hash: u64,
     /// The simulated duration of the run, including the recovery after the faults, in nanoseconds.
     pub simulated_ns: u64,
@@ -56,7 +56,7 @@ pub struct Report {
     pub retries: u64,
     /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Counts of the wrong results that oracles tolerated because a fault may explain them.
+    /// The exemptions that oracles granted during the run.
     pub exemptions: ExemptionCounts,
     /// Simulated seconds from the end of the faults until all replicas agreed.
     pub recovery_seconds: u64,
@@ -75,7 +75,7 @@ const LISTING_TIME_MAX: u64 = 60 * SECOND;
 /// Runs the simulation that the options describe. With `print`, it prints the trace.
 #[must_use]
 pub fn run(options: Options, print: bool) -> Report {
-    // Reset this thread's counts of tolerated results, which a run that panicked may have left behind.
+    // Reset this thread's exemption counts, which a run that panicked may have left behind.
     drop(ExemptionCounts::take());
     let mut world = World::new(options, print);
     world.queue.push(SECOND / 10, Event::Operation);
@@ -134,7 +134,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// If a promise turns out to be broken.
+    /// If a guarantee is violated.
     pub fn heal_and_check(&mut self) -> Result<u64, Violation> {
         self.end_faults();
         let limit = self.now + convergence::RECOVERY_MAX;
@@ -145,7 +145,7 @@ impl World {
             }
             if limit < self.now {
                 convergence::cluster_unresponsive(
-                    "not every node is ready and every client answered",
+                    "a node is not ready, or a client still awaits a response",
                     self.now,
                 )?;
             }
@@ -176,8 +176,8 @@ impl World {
                 Some(_) => {}
             }
         }
-        // Read every key, because anti-entropy may not see a damaged record: only a read of its key detects
-        // the damage.
+        // Read every key, because anti-entropy may not see a corrupt record: only a read of its key detects
+        // the corruption.
         self.read_everything();
         self.read_strong()?;
         self.strong.check()?;
@@ -186,7 +186,7 @@ impl World {
         self.read_documents()?;
         self.await_equal_trees()?;
         self.check_final_documents()?;
-        // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
+        // Wait until nodes have dropped their pending repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.await_tree_comparisons()?;
         (0..self.processes.len()).for_each(|node| self.check_due_rows(node));
@@ -198,7 +198,7 @@ impl World {
         self.list_everything()?;
         self.query_everything()?;
         self.check_final_mirrors()?;
-        // Wait until all recoveries of damaged records have ended. They time out after ten seconds.
+        // Wait until all recoveries of corrupt records have ended. They time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.check_final_state()?;
         Ok(rounds)
@@ -218,7 +218,7 @@ impl World {
         }
         for node in 0..self.processes.len() {
             // The final reads skip some strong keys, and do not reach a key's former owners. So wait until
-            // the node's own audit of its Merkle tree has found such damage.
+            // the node's own audit of its Merkle tree has found such corruption.
             while (self.strong.corrupt_nodes.contains(&node)
                 || self.has_corruption_as_former_owner(node))
                 && merkle::check_against_store(&self.processes[node], self.now).is_err()
@@ -277,8 +277,8 @@ impl World {
         Ok(())
     }
 
-    /// Waits until the comparisons of Merkle trees that are in progress have ended. Each one is short, but
-    /// over long links a node may always have another.
+    /// Waits until the anti-entropy sessions that are currently running have ended. It ignores later ones,
+    /// because over high-latency links a node may never be without a session.
     fn await_tree_comparisons(&mut self) -> CheckResult {
         let begun: Vec<_> = self.processes.iter().map(merkle::comparisons).collect();
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
@@ -297,7 +297,7 @@ impl World {
         self.faults_on = false;
         self.network.heal();
         self.workload.stop_misbehaving();
-        // The last requests must succeed, and a read begins again when a tombstone near its key is collected.
+        // The final requests must succeed. Allow for reads that restart when a nearby tombstone is purged.
         self.options.workload.timeout += 40 * Duration::from_nanos(self.options.sites.delay);
         self.workload.set_timeout(self.options.workload.timeout);
         self.strong.stop_misbehaving();
@@ -427,7 +427,7 @@ impl World {
     }
 
     fn describe_record(&self, node: usize, key: u32) -> String {
-        // Treat an empty record as no record. A node leaves one in place of a damaged record that no other
+        // Treat an empty record as no record. A node leaves one in place of a corrupt record that no other
         // replica has.
         let record = self.record(node, key);
         let record = record.filter(|record| !record.version_set.version_vector().is_empty());
@@ -436,7 +436,7 @@ impl World {
                 .version_set
                 .siblings()
                 .map(|(dot, version)| {
-                    // Ignore values with a ttl in the comparison, because each replica removes an expired
+                    // Ignore values with a TTL in the comparison, because each replica removes an expired
                     // value at its own time.
                     let value = version.value.as_ref();
                     let value = value.filter(|_| version.expires_at_ms.is_none());
@@ -534,15 +534,15 @@ impl World {
             ("crowded_out", net.queue_drops),
             ("client_lost", net.client_lost),
             ("limits_met", self.limit_hits),
-            ("answers_owed", self.health.required_successes),
-            ("strong_answers", self.strong.completed),
+            ("required_successes", self.health.required_successes),
+            ("strong_responses", self.strong.completed),
             (
-                "strong_answers_owed_in_changes",
+                "strong_successes_required_in_changes",
                 self.strong.required_in_changes,
             ),
-            ("answered_whole", self.digest_counts.full_records),
-            ("answered_with_digest", self.digest_counts.digest),
-            ("answered_as_known", self.digest_counts.not_modified),
+            ("full_responses", self.digest_counts.full_records),
+            ("digest_responses", self.digest_counts.digest),
+            ("not_modified_responses", self.digest_counts.not_modified),
             ("deltas", self.delta_counts.delta),
             ("deltas_without_base", self.delta_counts.base_missing),
             (
@@ -550,7 +550,7 @@ impl World {
                 self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
             ),
             ("ring_changes", self.rings.changes()),
-            ("collected", self.gc_counts.get(&true).copied().unwrap_or(0)),
+            ("purged", self.gc_counts.get(&true).copied().unwrap_or(0)),
             (
                 "compacted",
                 self.gc_counts.get(&false).copied().unwrap_or(0),

@@ -1,6 +1,6 @@
-//! Scripted runs, called *stories*: a world without random faults, in which only the script's events happen.
+//! A simulated cluster for scenarios: scripted tests without random faults.
 //!
-//! Every oracle stays on. A story names nodes by their place in the key's preference list:
+//! All oracles stay enabled. Scenarios identify nodes by their position in a key's preference list:
 //! `owner(key, 0)` coordinates, and the others hold copies.
 
 pub mod admin;
@@ -31,20 +31,20 @@ pub struct TestCluster {
 /// The result that a scripted test receives for a request.
 #[derive(Clone, Debug)]
 pub enum RequestResult {
-    /// The writes whose versions the node returned, and the causal context of the answer.
+    /// The writes whose versions the node returned, and the causal context of the response.
     Siblings(Vec<OpIndex>, Option<ReadContext>),
-    /// An error.
+    /// The node returned an error with this code.
     Failed(ErrorCode),
-    /// No answer.
+    /// The request timed out, or the connection was refused.
     NoResponse,
 }
 
 impl RequestResult {
-    /// Returns the writes whose versions the answer contains, in order.
+    /// Returns the writes whose versions the response contains, in order.
     ///
     /// # Panics
     ///
-    /// If the answer is an error, or there was no answer.
+    /// If the response is an error, or there was no response.
     #[must_use]
     pub fn ops(&self) -> Vec<OpIndex> {
         match self {
@@ -53,7 +53,7 @@ impl RequestResult {
                 ops.sort_unstable();
                 ops
             }
-            Self::Failed(_) | Self::NoResponse => panic!("the story expected versions: {self:?}"),
+            Self::Failed(_) | Self::NoResponse => panic!("the scenario expected versions: {self:?}"),
         }
     }
 
@@ -61,18 +61,18 @@ impl RequestResult {
     ///
     /// # Panics
     ///
-    /// If the answer has no context.
+    /// If the response has no context.
     #[must_use]
     pub fn context(&self) -> ReadContext {
         match self {
             Self::Siblings(_, Some(seen)) => seen.clone(),
             Self::Siblings(_, None) | Self::Failed(_) | Self::NoResponse => {
-                panic!("the story expected a context: {self:?}")
+                panic!("the scenario expected a context: {self:?}")
             }
         }
     }
 
-    /// Returns the error code, if the answer is an error.
+    /// Returns the error code, if the response is an error.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -105,7 +105,7 @@ impl TestCluster {
         world.outcomes = Some(std::collections::BTreeMap::new());
         world.run_until(10_000 * MS);
         let ready = world.processes.iter().all(Process::is_ready);
-        assert!(ready, "a calm cluster is ready after ten seconds");
+        assert!(ready, "a fault-free cluster is ready after ten seconds");
         world.events = Some(Vec::new());
         Self { world }
     }
@@ -129,14 +129,14 @@ impl TestCluster {
         self.world.layout.owners[crate::clients::history::index_of(key)][position]
     }
 
-    /// Lets this many milliseconds pass.
+    /// Advances simulated time by `ms` milliseconds. Panics if a guarantee is violated meanwhile.
     pub fn wait(&mut self, ms: u64) {
         let until = self.world.now + ms * MS;
         self.world.run_until(until);
         self.check();
     }
 
-    /// Puts a value. Returns the operation and its answer.
+    /// Puts a value. Returns the operation and its response.
     pub fn put(
         &mut self,
         node: usize,
@@ -147,7 +147,7 @@ impl TestCluster {
         (op, self.send(node, op))
     }
 
-    /// Puts a value of this many bytes. Returns the operation and its answer.
+    /// Puts a value of this many bytes. Returns the operation and its response.
     pub fn put_large(
         &mut self,
         node: usize,
@@ -165,13 +165,13 @@ impl TestCluster {
         (op, self.send(node, op))
     }
 
-    /// Deletes the versions that the context `seen` covers. Returns the operation and its answer.
+    /// Deletes the versions that the context `seen` covers. Returns the operation and its response.
     pub fn delete(&mut self, node: usize, key: u32, seen: ReadContext) -> (OpIndex, RequestResult) {
         let op = self.prepare_write(key, true, Some(seen), Condition::None);
         (op, self.send(node, op))
     }
 
-    /// Puts a value with a precondition. Returns the operation and its answer.
+    /// Puts a value with a precondition. Returns the operation and its response.
     pub fn put_if(
         &mut self,
         node: usize,
@@ -200,7 +200,7 @@ impl TestCluster {
         })
     }
 
-    /// Sends an operation, for the first time or as a retry, and waits for the answer.
+    /// Sends an operation, for the first time or as a retry, and waits for the response.
     pub fn send(&mut self, node: usize, op: OpIndex) -> RequestResult {
         let serial = self.start_write(node, op);
         self.await_result(serial)
@@ -251,11 +251,11 @@ impl TestCluster {
         self.check();
     }
 
-    /// Waits for the answer to an attempt.
+    /// Waits for the response to an attempt.
     ///
     /// # Panics
     ///
-    /// If a promise is broken meanwhile.
+    /// If a guarantee is violated meanwhile.
     pub fn await_result(&mut self, serial: u64) -> RequestResult {
         loop {
             self.check();
@@ -290,7 +290,7 @@ impl TestCluster {
     ///
     /// # Panics
     ///
-    /// If a promise is broken.
+    /// If a guarantee is violated.
     pub fn finish(mut self) {
         if let Err(violation) = self.world.heal_and_check() {
             panic!("{violation}");

@@ -1,8 +1,7 @@
 //! The world: all nodes, clients, links, disks and clocks of a run, driven by one queue of events.
 //!
-//! Each step takes the next event, advances the time, passes the event to its node or client, and
-//! carries out the outputs. `observe` decides which answers are right, the nemesis decides what goes
-//! wrong, and `run` describes a whole run.
+//! Each step takes the next event, advances time, passes the event to its node or client, and executes the
+//! outputs. `oracle::observe` checks the responses, the nemesis chooses faults, and `run` drives a whole run.
 
 pub mod batches;
 pub mod clock;
@@ -109,13 +108,13 @@ pub struct World {
     pub batches: Batches,
     /// The clients.
     pub workload: Workload,
-    /// What clients did and which answers they received.
+    /// The clients' writes and their outcomes.
     pub history: History,
     /// The oracle that tracks which writes each quorum read has to see.
     pub read_oracle: ReadOracle,
     /// The oracle for the timestamps of last-write-wins buckets.
     pub timestamps: TimestampOracle,
-    /// The oracle that checks that dots are unique and that vector clocks do not shrink.
+    /// The oracle that checks that dots are unique and that version vectors do not shrink.
     pub causality: CausalityOracle,
     /// Chooses the faults.
     pub nemesis: Nemesis,
@@ -133,9 +132,9 @@ pub struct World {
     pub(crate) corruptions: Vec<CorruptionLog>,
     /// Keys that were ever deleted.
     pub deleted_keys: BTreeSet<u32>,
-    /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
+    /// The numbers of purged records (under `true`) and of compacted version vectors (under `false`).
     pub gc_counts: BTreeMap<bool, u64>,
-    /// When a node last collected a record, of any bucket.
+    /// When a node last garbage-collected a record of any bucket.
     pub purged_at: u64,
     /// For each garbage-collected key: a version vector that covers the discarded versions, which must never
     /// come back.
@@ -143,13 +142,13 @@ pub struct World {
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub stale_dirs: BTreeSet<usize>,
-    /// Nodes that the cluster may rightly shut out as outdated: their data directory was at some time
+    /// Nodes that the cluster may legitimately fence as outdated: their data directory was at some time
     /// restored, copied or truncated, or replaced more often than the other nodes remember.
     pub tampered_dirs: BTreeSet<usize>,
     /// For each key: the merged version vectors of its garbage-collected states. All replicas had held these
     /// states.
     pub gc_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
-    /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
+    /// For each key, the versions that were live at its last version vector compaction, and so kept their
     /// entries.
     pub surviving_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
     /// The garbage collections for which the messages in flight have been checked already, as (key, GC epoch,
@@ -163,7 +162,7 @@ pub struct World {
     pub(crate) focused_writes: u64,
     /// How often any node has reached one of its resource limits.
     pub limit_hits: u64,
-    /// Counts how many answers of replicas to reads carried full records, and how many only digests.
+    /// Counts how many replica read responses carried full records, and how many only digests.
     pub digest_counts: DigestCounts,
     /// Counts the whole records and the deltas that replicas are sent.
     pub delta_counts: DeltaCounts,
@@ -183,9 +182,9 @@ pub struct World {
     pub outcomes: Option<BTreeMap<u64, CallOutcome>>,
     /// The events of all nodes with the index of their node, if the caller has switched this recording on.
     pub events: Option<Vec<(usize, NodeEvent)>>,
-    /// The damaged records that nodes have reported, as (node, key).
+    /// The corrupt records that nodes have reported, as (node, key).
     pub reported_corrupt: BTreeSet<(usize, Bytes)>,
-    /// What a node last answered to `verify`.
+    /// The latest page that a node returned for `verify`.
     pub verify_reply: Option<VerifyPage>,
     /// The latest page that a node returned for a listing of keys.
     pub listing_reply: Option<KeysReply>,
@@ -218,7 +217,7 @@ pub struct World {
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
     pub(crate) clocks_were_wrong: bool,
-    /// What may cross between sites.
+    /// The oracle for data residency and cross-site traffic.
     pub site_oracle: SiteOracle,
     /// Since when each node and link has been healthy.
     pub(crate) health: Health,
@@ -339,7 +338,7 @@ impl World {
         self.history.term_kind = data.indexed.then_some(data.term_kind);
         self.trace.log(0, format_args!("{:?}", self.options));
         if self.options.bucket_interval.is_some() {
-            // Clients may also change the buckets with which the cluster is founded.
+            // Record the initial buckets, because clients may change them too.
             let result = self
                 .bucket_changes
                 .oracle
@@ -352,7 +351,7 @@ impl World {
         self.queue.push(CHECK_INTERVAL, Event::CheckInvariants);
     }
 
-    /// Handles events until `until`, or until a promise is broken.
+    /// Handles events until `until`, or until a guarantee is violated.
     pub fn run_until(&mut self, until: u64) {
         while self.violation.is_none() && self.queue.next_at().is_some_and(|at| at <= until) {
             self.step();
@@ -476,7 +475,7 @@ impl World {
         if self.trace.prints() {
             self.trace.log(
                 self.now,
-                format_args!("client hears of {serial}: {outcome:?}"),
+                format_args!("client gets the result of {serial}: {outcome:?}"),
             );
         }
         if let Some(outcomes) = &mut self.outcomes {
@@ -532,7 +531,7 @@ impl World {
         }
     }
 
-    /// Returns the request with which the operator goes on after an answer, if any.
+    /// Returns the operator's follow-up request to a response, if any.
     fn operator_follow_up(&mut self, response: &Response) -> Option<Request> {
         let is_awaited = !self.dead_members().is_empty();
         if is_awaited && let Some(site) = self.site_oracle.lost_site {
@@ -583,11 +582,11 @@ impl World {
         self.plan_request(attempt, arrival);
     }
 
-    /// Sends a request that arrives at this time, or is lost.
+    /// Schedules a request to arrive at `arrival`, or to be lost if that is `None`.
     pub(crate) fn plan_request(&mut self, mut attempt: Attempt, arrival: Option<u64>) {
         self.route_to_client_site(&mut attempt);
-        // In the recovery phase, clients avoid the permanently dead nodes and ask the next one. The operator
-        // avoids a lost site at once.
+        // In the recovery phase, clients skip permanently dead nodes. The operator avoids a lost site
+        // immediately.
         let avoids = !self.faults_on
             || (self.site_oracle.lost_site.is_some() && matches!(attempt.call, Call::Admin));
         let site = self.options.sites.site(attempt.target);
@@ -628,7 +627,7 @@ impl World {
         }
     }
 
-    /// Sends an answer back to its client.
+    /// Sends a response back to its client.
     pub(crate) fn send_response(
         &mut self,
         serial: u64,
@@ -826,7 +825,7 @@ impl World {
     }
 }
 
-/// How long the simulated operator waits for an answer, in nanoseconds.
+/// How long the simulated operator waits for a response, in nanoseconds.
 const OPERATOR_TIMEOUT: u64 = 3_000_000_000;
 const CHECK_INTERVAL: u64 = 1_000_000_000;
 /// How soon a client notices a refused or broken connection, in nanoseconds.

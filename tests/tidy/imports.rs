@@ -9,7 +9,7 @@ use std::{
 /// A module's path, without the crate.
 type Module = Vec<String>;
 
-/// What each file of a crate imports.
+/// Returns the modules that each file of a crate imports.
 fn import_graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     let mut texts = BTreeMap::new();
     collect(source, &mut Vec::new(), &mut texts);
@@ -137,7 +137,7 @@ fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<M
     found
 }
 
-/// Returns the paths in a tree of imports.
+/// Expands a nested `use` tree into its individual paths.
 fn flatten_use_tree(prefix: &[String], tree: &str) -> Vec<Module> {
     let tree = tree.trim();
     let (head, inner) = match tree.split_once('{') {

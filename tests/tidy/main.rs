@@ -1,7 +1,7 @@
-//! Checks of the sources that no compiler makes: sizes, module docs, and forbidden imports.
+//! Workspace-wide source checks that the compiler does not make: sizes, module docs and forbidden imports.
 //!
-//! They cover the whole workspace. The rules about imports are those of the architecture: the core
-//! knows no sockets, files, threads or time, and its files import each other in one direction.
+//! The import rules enforce the architecture: the core uses no sockets, files, threads or clocks, and imports
+//! are acyclic.
 
 #![allow(
     clippy::unwrap_used,
@@ -42,7 +42,7 @@ const SANS_IO_CRATES: [&str; 5] = [
     "client/wire/src/",
 ];
 
-/// The crates in which no file may import another one in a circle.
+/// The crates whose files must have no circular imports.
 const ACYCLIC_CRATES: [&str; 10] = [
     "client/wire/src",
     "node/server/src",

@@ -1,6 +1,6 @@
 //! Drives Quorate through its HTTP ports, with HTTP/1.1 on connections that stay open.
 //!
-//! A write sends the context of the last answer, as a program without the client library should. The
+//! A write sends the context of the last response, as a program without the client library should. The
 //! driver does not retry, and does not know which nodes hold a key.
 
 use std::{
@@ -35,12 +35,12 @@ impl Http {
         }
     }
 
-    /// Checks that every server answers a read.
+    /// Creates the driver, and checks that every server responds to a read.
     pub(crate) async fn connect(servers: &Servers, bucket: &str) -> Result<Self, ErrorBody> {
         let http = Self::new(servers, bucket);
         for _ in &servers.addresses {
             http.read("probe").await?;
-            // Without an idle connection, the next read goes to the next server.
+            // Close the idle connection, so that the next read goes to the next server.
             http.close().await;
         }
         Ok(http)
@@ -114,7 +114,7 @@ impl Driver for Http {
     }
 }
 
-/// The parts of a node's answer that the driver needs.
+/// The parts of a node's response that the driver needs.
 #[derive(Debug)]
 struct HttpResponse {
     status: u16,
@@ -124,7 +124,7 @@ struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// Returns the answer in `bytes`, or `None` if it is incomplete.
+    /// Returns the response in `bytes`, or `None` if it is incomplete.
     fn parse(bytes: &[u8]) -> io::Result<Option<Self>> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);
@@ -154,7 +154,7 @@ impl HttpResponse {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
-    /// Returns the values in a JSON body: none for an absent key, or several. An error has no such list.
+    /// Returns the siblings in a JSON body (empty for a missing key), or `None` for an error body.
     fn siblings(&self) -> Option<Vec<Bytes>> {
         let value = |sibling: &Value| match sibling["value"].as_str() {
             Some(text) => Some(Bytes::from(text.to_owned())),

@@ -12,7 +12,7 @@ use crate::{
     value::{from_document, to_patch},
 };
 
-/// The key whose items are the records, in a sorted bucket.
+/// In a sorted bucket, all benchmark records are items under this key.
 const COLLECTION: &str = "records";
 /// The number of fields in a document of workload patch.
 const DOCUMENT_FIELDS: usize = 20;
@@ -32,7 +32,7 @@ pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
 
 /// Prints a warning if a node is a debug build.
 pub(crate) async fn warn_of_unoptimised_nodes(client: &Client) {
-    // The user may lack the right to see the status, and the run does not need it.
+    // Ignore errors: the user may not be allowed to read the status, and the run does not need it.
     if let Ok(status) = client.admin().status().await
         && let Some(node) = status.nodes.iter().find(|node| {
             node.version
@@ -128,7 +128,7 @@ impl Driver for Quorate {
     ) -> Result<Option<Context>, ErrorBody> {
         let (key, sort) = self.key_and_sort_key(key);
         let put = if self.uses_patches {
-            // Only a record that was never written has no context. A patch does not send it.
+            // No context means a new record, so create all its fields. Patches never send the context.
             let others = if context.is_none() {
                 DOCUMENT_FIELDS - 1
             } else {

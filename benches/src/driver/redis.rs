@@ -1,6 +1,6 @@
 //! Drives servers that speak the Redis protocol, version 2, with `GET` and `SET`.
 //!
-//! Redis and Valkey answer a `SET` before any replica has it. With `waitaof`, a write also waits until
+//! Redis and Valkey acknowledge a `SET` before any replica has it. With `waitaof`, a write also waits until
 //! the primary and that many replicas have synced it. `WAITAOF` goes out in the same packet as the
 //! `SET`, so it adds no round trip. It blocks its connection, which no other client shares.
 
@@ -19,10 +19,10 @@ use crate::driver::{
 
 /// The timeout of one `WAITAOF`, in milliseconds.
 ///
-/// A replica reports its sync only when a later `WAITAOF` asks for it, or else once a second. If all
-/// clients wait, nobody asks. So the driver waits briefly and asks again, which spares the store that stall.
+/// A replica reports its fsync only once a second, unless a later `WAITAOF` prompts it. If all clients were
+/// blocked, they would stall for that second. The driver therefore uses a short timeout and retries.
 const WAIT_MS: &str = "20";
-/// The most `WAITAOF` commands for one write. They last five seconds or more, as Quorate's timeout does.
+/// The maximum number of `WAITAOF` attempts per write: five seconds or more, like Quorate's timeout.
 const WAITS_MAX: usize = 250;
 
 /// A client of servers that speak the Redis protocol.
@@ -34,7 +34,7 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    /// Checks that every server answers.
+    /// Creates the driver, and checks that every server responds.
     pub(crate) async fn connect(servers: &Servers, waitaof: Option<u8>) -> Result<Self, ErrorBody> {
         let redis = Self {
             pool: TcpPool::new(&servers.addresses),
@@ -166,7 +166,7 @@ async fn call<const N: usize>(
         .expect("as many replies as were asked for"))
 }
 
-/// Encodes a command.
+/// Encodes a command as a RESP array of bulk strings.
 fn encode_command(arguments: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(arguments.iter().map(|argument| argument.len() + 16).sum());
     // Writing to a vector cannot fail.

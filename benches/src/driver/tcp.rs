@@ -18,10 +18,10 @@ use tokio::{
     net::TcpStream,
 };
 
-/// The least free room in the buffer for each read from a socket.
+/// The minimum spare buffer capacity for each socket read.
 const READ_BYTES: usize = 4_096;
 
-/// The connections to the servers of a store. Their number grows to that of the concurrent operations.
+/// A connection pool for the servers of a store. It grows to the number of concurrent operations.
 #[derive(Debug)]
 pub(super) struct TcpPool {
     addresses: Vec<String>,
@@ -70,7 +70,7 @@ pub(super) struct TcpConnection {
 }
 
 impl TcpConnection {
-    /// Sends a request, and reads until `parse` finds the whole answer. After an error, the connection
+    /// Sends a request, and reads until `parse` finds the whole response. After an error, the connection
     /// must not be used again.
     pub(super) async fn exchange<T>(
         &mut self,

@@ -1,11 +1,11 @@
-//! Plots the share of stale reads by age.
+//! Plots the percentage of stale reads by *age*, the time since the write was acknowledged.
 //!
 //! Unlike the charts in `report.html`, the plot needs no script or style sheet, so the manual can embed it.
 
 const LEFT: usize = 56;
 const TOP: f64 = 44.0;
 const BOTTOM: f64 = 284.0;
-/// The width of one age range.
+/// The width of one age range on the x axis, in pixels.
 const AGE_RANGE_WIDTH: usize = 60;
 const COLOURS: [&str; 5] = ["#1f6fd6", "#c2560c", "#11805d", "#8a3ab9", "#b42318"];
 const DASHES: [&str; 3] = ["none", "7 3", "2 3"];
@@ -58,7 +58,7 @@ pub(super) fn svg(ages: &[String], curves: &[StalenessCurve]) -> String {
             x(range)
         ));
     }
-    // In reverse, so that the grey curves do not cover those of small quorums.
+    // Draw in reverse order, so that the grey curves do not hide the curves of small quorums.
     for (row, curve) in curves.iter().enumerate().rev() {
         let (colour, dashes) = if curve.peak() > 0.0 {
             let style = curves[..row]

@@ -42,7 +42,7 @@ pub(super) struct ProbeRead {
     pub(super) is_late: bool,
 }
 
-/// The figures of one combination of R and W.
+/// The results of one combination of R and W.
 pub(super) struct QuorumStats {
     stats: OpStats,
     /// The numbers of stale reads and of all reads in each age range.
@@ -52,7 +52,7 @@ pub(super) struct QuorumStats {
     failed_writes: u64,
 }
 
-/// The figures of a whole measurement.
+/// The results of a whole measurement.
 pub(super) struct QuorumResults<'a> {
     options: &'a QuorumsOptions,
     n: u8,
@@ -140,8 +140,8 @@ impl<'a> QuorumResults<'a> {
         self.options.sloppy || all.all(|((r, w), row)| r + w <= self.n || row.stats.stale == 0)
     }
 
-    /// Returns true if over a tenth of the reads were late. Acknowledgements and reads then also queue in
-    /// this process, which gives the replicas time that no age includes.
+    /// Returns true if over a tenth of the reads started late. The load generator is then overloaded, and its
+    /// queueing gives the replicas unmeasured time to converge, which hides stale reads.
     fn is_saturated(&self) -> bool {
         let reads = self.combinations.values().map(|row| row.stats.get.len());
         self.late_reads * 10 > reads.sum::<u64>()

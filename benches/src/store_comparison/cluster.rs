@@ -33,8 +33,8 @@ const READY_TIMEOUT: Duration = Duration::from_mins(1);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of lines of a server's log that an error shows.
 const LOG_LINES: usize = 5;
-/// Valkey syncs its log before each answer, and takes no snapshots beside the log. It notices the timeout of
-/// a `WAITAOF` within 5 ms, and serves a new replica at once.
+/// Makes Valkey fsync its log before each response, take no snapshots, detect `WAITAOF` timeouts within 5 ms,
+/// and start syncing a new replica immediately.
 const VALKEY_SETTINGS: [&str; 10] = [
     "--appendonly",
     "yes",
@@ -157,7 +157,7 @@ impl LocalCluster {
         &self.target
     }
 
-    /// Fails, with the end of its log, if a server has ended.
+    /// Fails if a server has exited. The error includes the end of that server's log.
     pub(super) fn check_alive(&self) -> Result<(), ErrorBody> {
         let Some((_, log)) = self
             .servers
@@ -367,7 +367,7 @@ enum PortGroup {
     Redis,
 }
 
-/// Fails if a port is taken. Otherwise the load might go to a store of somebody else.
+/// Fails if a port is in use, because the benchmark might otherwise write to an unrelated server.
 fn check_ports(base_port: u16) -> Result<(), ErrorBody> {
     for port in base_port..base_port + 3 * SERVERS {
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| {
@@ -392,7 +392,7 @@ fn program(product: StoreProduct) -> Command {
 /// Runs a command to its end, and returns what it has printed.
 fn run_command(command: &mut Command) -> Result<String, ErrorBody> {
     let program = command.get_program().display().to_string();
-    // In a process group of its own, the command is safe from Ctrl-C, and so never ends half done.
+    // Use a separate process group, so that Ctrl-C cannot interrupt the command.
     let output = command.process_group(0).output();
     let output =
         output.map_err(|error| internal_error(format!("`{program}` cannot be run: {error}")))?;

@@ -1,4 +1,4 @@
-//! The stores and interfaces that are compared, and which of them is the peer of which.
+//! The stores and interfaces that are compared, and the baseline store for each Quorate interface.
 
 use crate::options::StoreProduct;
 
@@ -17,7 +17,7 @@ pub(super) enum Contender {
 }
 
 impl Contender {
-    /// The order of a round, in which each contender runs close to its peer.
+    /// The order of measurement, which keeps each contender close in time to its baseline.
     pub(super) const ALL: [Self; 7] = [
         Self::Siblings,
         Self::Strong,

@@ -1,8 +1,8 @@
-//! Collects the figures of all rounds, and formats them as a Markdown table.
+//! Collects the results of all rounds, and formats them as a Markdown table.
 //!
-//! Each figure is the median of the rounds, so one disturbed round does not move it. A ratio is that of
-//! two medians. Its range comes from the ratios within each round, whose two sides ran close in time.
-//! If a peer was measured in two ways, the faster one counts.
+//! Each result is the median over all rounds, so one noisy round does not affect it. A ratio divides two
+//! medians, and its range is the minimum and maximum of the per-round ratios. If a baseline store was
+//! measured in two configurations, the faster one is used.
 
 use std::fmt::Write as _;
 
@@ -19,7 +19,7 @@ const HEADER: &str = "\
 |---|---|--:|--:|--:|--:|--:|--:|---|---|
 ";
 
-/// The figures of one measurement. Times are in microseconds.
+/// The results of one measurement. Times are in microseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RoundResult {
     rate: f64,
@@ -35,7 +35,7 @@ pub(super) struct RoundResult {
 }
 
 impl RoundResult {
-    /// Takes the figures from the report of a run that had only puts, or only gets.
+    /// Takes the results from the report of a run that had only puts, or only gets.
     #[expect(clippy::cast_precision_loss, reason = "latencies far below 2^52")]
     pub(super) fn of(report: &RunReport) -> Self {
         let latencies = report.total.latencies().next();
@@ -87,7 +87,7 @@ impl ResultsTable {
         own.map(|(.., result)| *result).collect()
     }
 
-    /// Returns the rounds of a store's contender with the highest rate, or `None` if the store was left out.
+    /// Returns the rounds of a store's fastest configuration, or `None` if the store was not measured.
     fn fastest(&self, workload: OpMix, product: StoreProduct) -> Option<Vec<RoundResult>> {
         let rate = |rounds: &[RoundResult]| median(rounds, |round| round.rate);
         Contender::ALL
@@ -133,10 +133,10 @@ impl ResultsTable {
     }
 }
 
-/// Selects one figure of a round.
+/// Selects one metric from a round's results.
 type MetricSelector = fn(&RoundResult) -> f64;
 
-/// Returns the median of a figure. There is at least one round.
+/// Returns the median of a metric. `rounds` must not be empty.
 fn median(rounds: &[RoundResult], metric: MetricSelector) -> f64 {
     let mut all: Vec<f64> = rounds.iter().map(metric).collect();
     all.sort_unstable_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! Bulk loads: new contents for a bucket, which replace the old ones in one step.
+//! Bulk loads, which fill a new generation of a bucket's data and then swap it in atomically.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use crate::{
 };
 
 impl Client {
-    /// Returns the handle for writing the new contents of a [bulk load](Admin::begin_load). Its writes fail
-    /// with [`UnknownBucket`](ErrorCode::UnknownBucket) once the load has ended or has another owner.
+    /// Returns a handle for writing the data of a [bulk load](Admin::begin_load). Its writes fail with
+    /// [`UnknownBucket`](ErrorCode::UnknownBucket) once the bulk load ends or another client takes it over.
     #[must_use]
     pub fn loading(&self, bulk_load: &BulkLoad) -> Bucket {
         raw::with_bulk_load_guard(self, bulk_load).bucket(&bulk_load.contents)
@@ -31,11 +31,11 @@ impl Client {
     reason = "the type lists the common errors"
 )]
 impl Admin {
-    /// Begins to load new contents for a bucket that is not strong. The bucket refuses writes until the load
-    /// is swapped in or cancelled, or until `lease` passes without a [renewal](Self::renew_load).
+    /// Starts a bulk load into a new generation of a bucket, which must not be strong. The bucket rejects
+    /// writes until the swap or cancellation, or until `lease` passes without a [renewal](Self::renew_load).
     ///
-    /// `source` identifies the data, in at most 64 bytes. An open load of the same source is resumed, and one
-    /// of another source is deleted. Its earlier owner then gets [`Conflict`](ErrorCode::Conflict).
+    /// `source` identifies the input, in at most 64 bytes. A bulk load in progress is resumed if it has the
+    /// same source, and deleted otherwise. Its previous client then gets [`Conflict`](ErrorCode::Conflict).
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -56,7 +56,7 @@ impl Admin {
             source: source.to_owned(),
             lease_ms: u32::try_from(millis_ceil(lease)).unwrap_or(u32::MAX),
         };
-        // A second attempt that overtook the first would lose its ticket to it.
+        // Do not retry: a delayed first attempt would invalidate the ticket that the retry returned.
         let info = self
             .change_bulk_load(bucket, begin, Idempotency::AtMostOnce)
             .await?;
@@ -70,7 +70,7 @@ impl Admin {
         })
     }
 
-    /// Lets the lease of a load begin again. All members agree on that, so renew only every few minutes.
+    /// Renews the lease of a bulk load. Each renewal needs consensus, so renew only every few minutes.
     pub async fn renew_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<()> {
         let renew = BulkLoadChange::Renew(bulk_load.ticket);
         self.change_bulk_load(bucket, renew, Idempotency::Idempotent)
@@ -78,10 +78,11 @@ impl Admin {
             .map(drop)
     }
 
-    /// Waits until the indexes of a load answer, and then lets the bucket serve its contents. Call it once
-    /// all writes of the load are acknowledged. Repeating it is harmless.
+    /// Waits until the new generation's indexes are built, and then starts serving that generation. Call it
+    /// after all writes of the bulk load are acknowledged. Idempotent.
     ///
-    /// The replaced contents are kept. Older ones are deleted, unless they may have late writes.
+    /// The replaced generation is retained. Older ones are deleted, unless they may have received late
+    /// writes.
     pub async fn swap(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
         for index in self.bucket(&bulk_load.contents).await?.indexes {
             self.wait_for_index(&bulk_load.contents, &index.name)
@@ -95,7 +96,7 @@ impl Admin {
         .await
     }
 
-    /// Ends a load, and deletes its contents. The bucket takes writes again.
+    /// Cancels a bulk load, and deletes its data. The bucket accepts writes again.
     pub async fn cancel_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
         self.change_bulk_load(
             bucket,
@@ -105,8 +106,9 @@ impl Admin {
         .await
     }
 
-    /// Lets a bucket serve the kept contents `to`, or else those from before the last swap. The replaced
-    /// contents are kept. Fails with [`Conflict`](ErrorCode::Conflict) if there are none, or a load is open.
+    /// Reverts a bucket to the generation `to`, by default the one from before the last swap. The replaced
+    /// generation is retained. Fails with [`Conflict`](ErrorCode::Conflict) if there is no such generation,
+    /// or during a bulk load.
     pub async fn roll_back(&self, bucket: &str, to: Option<&str>) -> Result<BucketInfo> {
         self.change_bulk_load(
             bucket,
@@ -116,7 +118,7 @@ impl Admin {
         .await
     }
 
-    /// Deletes kept contents of a bucket for good, with any late writes.
+    /// Permanently deletes an earlier generation of a bucket, including any late writes to it.
     pub async fn free_contents(&self, bucket: &str, generation: &str) -> Result<BucketInfo> {
         self.change_bulk_load(
             bucket,

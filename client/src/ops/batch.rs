@@ -1,8 +1,8 @@
-//! Batches: many gets or writes that share packets, messages between nodes, and syncs.
+//! Batches: many gets or writes that share packets, messages between nodes, and disk syncs.
 //!
-//! The operations start in one go, so those for one node leave in one write to its stream. The node takes
-//! what arrives together as a batch. Each key keeps a frame of its own, so that a slow key delays no other
-//! answer, and a retry or a cancellation needs no second set of rules.
+//! The operations start together, so all requests for one node are sent in one stream write. The node batches
+//! requests that arrive together. Each key still has its own frame, so a slow key delays no other response,
+//! and retries and cancellation work as for single requests.
 
 use std::collections::BTreeSet;
 
@@ -96,8 +96,8 @@ impl<O: Operation> Batch<O> {
     /// Sends all operations, and returns their results in the same order. Dropping the future cancels the
     /// running operations, and does not start the others.
     ///
-    /// Two puts, patches or deletes of one key would have no order. Nothing is sent then, and each result is
-    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
+    /// A batch must not put, patch or delete the same key twice, because their order would be undefined. If
+    /// it does, nothing is sent, and every result is [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
     #[must_use = "each operation can fail"]
     pub async fn send(self) -> Vec<Result<O::Output>> {
         if self.has_duplicate_key() {
@@ -136,7 +136,7 @@ pub(crate) async fn send_all<O, F: Future>(
         {
             running.push(send(operation).map(move |result| (number, result)));
         }
-        // Tokio's budget would end the task's turn after 128 answers, and poll all others in vain.
+        // Disable Tokio's cooperative budget: after 128 responses, all further polls would return `Pending`.
         let Some((number, result)) = unconstrained(running.next()).await else {
             return results.into_iter().flatten().collect();
         };

@@ -27,7 +27,7 @@ pub struct Change {
     pub key: Bytes,
     /// The sort key. It is empty unless the bucket is sorted.
     pub sort: Bytes,
-    /// The values; none if the key is deleted. An expired value is there until a later change removes it.
+    /// The values; empty if the key is deleted. Expired values remain until a later change removes them.
     pub siblings: Vec<Sibling>,
     /// The context for the next write of this key.
     pub context: Option<Context>,
@@ -39,48 +39,49 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FeedPage {
-    /// Each key at most once, in no particular order. A state may come again, but never an older one.
+    /// The changed keys, unordered and distinct. Later pages may repeat a key's state, but never an older
+    /// one.
     pub changes: Vec<Change>,
-    /// Where the feed goes on, through any node.
+    /// The position from which to resume the feed. It is valid on any node.
     pub cursor: Cursor,
-    /// True for the one page with which the snapshot has shown every key.
+    /// True if this page completes the initial snapshot of the bucket.
     pub snapshot_ends: bool,
-    /// True if no write is missing that a majority of its replicas had acknowledged before the request.
+    /// True if the feed has caught up with all writes that a majority acknowledged before the request.
     pub current: bool,
-    /// The nodes that did not answer.
+    /// The nodes that did not respond.
     pub silent: Vec<String>,
-    /// True if the node cannot read some key from a majority of its replicas, so that the feed cannot become
-    /// current there. The next page comes from another node.
+    /// True if the feed cannot catch up on this node, because the node cannot read some key from a majority
+    /// of its replicas. The next page comes from another node.
     pub stalled: bool,
 }
 
 /// A copy of a bucket that [`Feed::mirror`] keeps up to date, such as a table or a search index.
 pub trait Sink {
-    /// What can go wrong, with the copy or with the feed.
+    /// The error type for failures of both the sink and the feed.
     type Error: From<Error>;
 
-    /// A snapshot begins: marks all rows as old.
+    /// Called when a snapshot begins. Must mark all existing rows as stale.
     fn begin(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
-    /// Writes the rows of these changes, which are then no longer old, and deletes those without siblings.
+    /// Must write each changed row and clear its stale mark, or delete the row if it has no siblings.
     fn apply(&mut self, changes: &[Change]) -> impl Future<Output = Result<(), Self::Error>>;
-    /// The snapshot has ended: deletes the rows that are still old.
+    /// Called when the snapshot is complete. Must delete the rows that are still marked as stale.
     fn sweep(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
-    /// Stores the cursor for the next start, or with `None` discards it. All earlier calls must be durable
-    /// before that.
+    /// Must persist the cursor, or delete it if `None`, after making the effects of all earlier calls
+    /// durable.
     fn save(&mut self, cursor: Option<&Cursor>) -> impl Future<Output = Result<(), Self::Error>>;
 }
 
 /// Follows a bucket, from [`Bucket::feed`](crate::Bucket::feed): first a snapshot, then its changes.
 ///
-/// A consumer ends with exactly the bucket's state, or gets [`Resync`](ErrorCode::Resync). It sees states,
-/// not writes: several quick writes of a key may be one change.
+/// A consumer either converges to the bucket's exact state, or gets [`Resync`](ErrorCode::Resync). The feed
+/// delivers states rather than writes, so several quick writes to a key may appear as one change.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `stream` or `mirror` asks for pages"]
 pub struct Feed {
     scope: OpScope,
     request: FeedRequest,
     wait: Duration,
-    /// How many of the request's digests are of the last page.
+    /// The number of trailing entries in `request.digests` that came from the last page.
     last_page_digests: usize,
 }
 
@@ -99,7 +100,7 @@ impl Feed {
         }
     }
 
-    /// Goes on from a saved cursor. With `None`, the feed begins.
+    /// Resumes from a saved cursor, or starts from the beginning if `None`.
     pub fn cursor(mut self, saved: Option<&Cursor>) -> Self {
         self.request.cursor = saved
             .map(|cursor| cursor.as_bytes().clone())
@@ -109,14 +110,15 @@ impl Feed {
         self
     }
 
-    /// Without a cursor, leaves out the snapshot. *Now* is when the first page is read.
+    /// Skips the initial snapshot, and starts when the first page is read. Ignored when resuming from a
+    /// cursor.
     pub const fn from_now(mut self) -> Self {
         self.request.from_now = true;
         self
     }
 
-    /// Follows only one of `of` equal parts of the keys, numbered from 1. The items of a key are in one part.
-    /// A saved cursor can be divided at any time: part 1 of 2 into the parts 1 and 2 of 4.
+    /// Follows only part `number` (from 1) of `of` equal key ranges. A key's items are all in one part. A
+    /// saved cursor also works for subranges: the cursor of part 1 of 2 can resume parts 1 and 2 of 4.
     pub const fn part(mut self, number: u32, of: u32) -> Self {
         self.request.part = Some(FeedPart { number, of });
         self
@@ -139,7 +141,7 @@ impl Feed {
     /// # Errors
     ///
     /// - [`Resync`](ErrorCode::Resync): changes may be missing. Discard the saved cursor, and mark your copy
-    ///   as old. The next call begins a snapshot.
+    ///   as stale. The next call begins a snapshot.
     /// - [`Unavailable`](ErrorCode::Unavailable): some key lacks a majority of its replicas on the nodes that
     ///   were asked. The next call asks others.
     /// - The errors of [every operation](Error#errors-of-every-operation). A bucket without a feed, and a
@@ -167,7 +169,7 @@ impl Feed {
         })
     }
 
-    /// As [`next`](Self::next), but outlasts nodes that are down or overloaded.
+    /// Like [`next`](Self::next), but retries while nodes are down or overloaded.
     async fn next_with_retries(&mut self) -> Result<FeedPage> {
         let mut backoff = Backoff::new(self.scope.client.pool.rng_seed());
         loop {
@@ -180,19 +182,19 @@ impl Feed {
         }
     }
 
-    /// Returns the pages as a stream. It outlasts nodes that are down, and ends after any other error.
+    /// Returns the pages as a stream, which retries transient errors and ends after any other error.
     pub fn stream(self) -> impl Stream<Item = Result<FeedPage>> + Send + Unpin + 'static {
         Box::pin(stream::try_unfold(self, async |mut feed: Self| {
             Ok(Some((feed.next_with_retries().await?, feed)))
         }))
     }
 
-    /// Keeps a copy equal to the bucket, for ever. It calls the sink in an order that survives a crash at any
-    /// moment, and begins again by itself after [`Resync`](ErrorCode::Resync).
+    /// Keeps `sink` in sync with the bucket indefinitely. The order of the calls to the sink is crash-safe.
+    /// After [`Resync`](ErrorCode::Resync), a new snapshot starts automatically.
     ///
     /// # Errors
     ///
-    /// Those of the sink, and those of [`next`](Self::next) that do not pass by themselves.
+    /// Any error from the sink, and any non-transient error from [`next`](Self::next).
     pub async fn mirror<S: Sink>(mut self, sink: &mut S) -> Result<Infallible, S::Error> {
         loop {
             if self.request.cursor.is_empty() && !self.request.from_now {
@@ -237,7 +239,7 @@ impl Feed {
             return Err(Error::from_read(unexpected_response(&response)));
         };
         self.request.cursor = reply.cursor.clone();
-        // Each replica logs a write. With the digests of the last two pages, they cost one read together.
+        // Every replica logs each write. The digests of the last two pages let the node skip the duplicates.
         if !reply.digests.is_empty() {
             let digests = &mut self.request.digests;
             digests.drain(..digests.len() - self.last_page_digests);

@@ -27,11 +27,11 @@ pub struct Got {
     /// In strong buckets: a number that rises with each write of the key, and so can serve as a fencing
     /// token. It is 0 for a key that was never written. `None` in other buckets.
     pub version: Option<u64>,
-    /// How many nodes answered.
+    /// How many nodes responded.
     pub answered: u8,
-    /// How many of the answering nodes are fallbacks, which stand in for replicas that are out of
-    /// reach. A replica that is too full to be repaired can count as one too. If there are any, the read may
-    /// have missed acknowledged writes, and a later read may return older data.
+    /// How many of the responding nodes are fallbacks for unreachable replicas. A replica whose disk is too
+    /// full for repair may also count. If nonzero, the read may have missed acknowledged writes, and a later
+    /// read may return older data.
     pub fallbacks: u8,
 }
 
@@ -69,9 +69,8 @@ impl Got {
         self.single_sibling()?.map(Sibling::json).transpose()
     }
 
-    /// Returns the values that a document does not show, because a concurrent write of their field has
-    /// won. They stay until the field is written again: [patch](crate::Bucket::patch) it with the value that
-    /// you choose. Empty in other modes.
+    /// Returns the values of document fields that lost to a concurrent write. To resolve a conflict,
+    /// [patch](crate::Bucket::patch) the field with the value that you choose. Empty in other bucket modes.
     pub fn conflicts(&self) -> &Conflicts {
         conflicts_of(&self.siblings)
     }
@@ -123,21 +122,21 @@ impl Get {
         self
     }
 
-    /// Sets how many nodes must answer: 1 to the bucket's n. Strong buckets refuse this option.
+    /// Sets how many nodes must respond: 1 to the bucket's n. Strong buckets reject this option.
     pub const fn r(mut self, r: u8) -> Self {
         self.request.r = Some(r);
         self
     }
 
-    /// Sets how many of the answers must come from replicas instead of fallbacks: 0 to n. Strong buckets
-    /// refuse this option.
+    /// Sets how many of the responses must come from replicas instead of fallbacks: 0 to n. Strong buckets
+    /// reject this option.
     pub const fn pr(mut self, pr: u8) -> Self {
         self.request.pr = Some(pr);
         self
     }
 
-    /// Sets in how many sites `r` nodes must answer; the default is one, the client's own. With
-    /// [`Sites::All`], the read sees the acknowledged writes of every site. Strong buckets refuse this
+    /// Sets in how many sites `r` nodes must respond; the default is one, the client's own. With
+    /// [`Sites::All`], the read sees the acknowledged writes of every site. Strong buckets reject this
     /// option.
     pub const fn sites(mut self, sites: Sites) -> Self {
         self.request.sites = Some(sites);
@@ -154,16 +153,16 @@ impl Get {
     ///
     /// # Errors
     ///
-    /// - [`Unavailable`](ErrorCode::Unavailable): too few nodes answered in time, or only fallbacks
-    ///   answered and none of them has the key.
-    /// - [`Stale`](ErrorCode::Stale): no replica within reach has what the session has seen.
+    /// - [`Unavailable`](ErrorCode::Unavailable): too few nodes responded in time, or only fallbacks
+    ///   responded and none of them has the key.
+    /// - [`Stale`](ErrorCode::Stale): no reachable replica has the versions that the session has seen.
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Got> {
         self.send_raw().await.map(Got::from_reply)
     }
 
-    /// Reads the key only once its values differ from those of the answer with this context. Without a
-    /// context, that is when it has a value.
+    /// Turns the read into a long poll, which returns the key only if it has changed since the response with
+    /// this context. With `None`, it returns the key only if it has a value.
     pub fn unless(self, seen: &Option<Context>) -> WaitingGet {
         WaitingGet {
             unless: seen.as_ref().map(|seen| seen.as_bytes().clone()),
@@ -221,17 +220,17 @@ pub struct WaitingGet {
 }
 
 impl WaitingGet {
-    /// Sets how long to wait for a write, a delete or an expiry. By default the key is only compared.
+    /// Sets how long to wait for a write, delete or expiry. The default, zero, checks once without waiting.
     pub const fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Returns the key as soon as it differs, or `None` if it has not by the end of the wait.
+    /// Returns the key as soon as it changes, or `None` if the wait ends without a change.
     ///
     /// # Errors
     ///
-    /// Those of [`Get::send`]; `Unavailable` only at the end of the wait.
+    /// The errors of [`Get::send`]; `Unavailable` only at the end of the wait.
     pub async fn send(self) -> Result<Option<Got>> {
         Ok(self.send_raw().await?.map(Got::from_reply))
     }

@@ -13,7 +13,7 @@ use crate::{
     ids::Cursor,
 };
 
-/// The most keys that a node puts into a page.
+/// The maximum number of keys that a node puts into a page.
 pub(super) const PAGE_ITEMS_MAX: u32 = 1_000;
 
 /// A listing of keys, from [`Bucket::keys`](crate::Bucket::keys).
@@ -34,7 +34,7 @@ pub struct Keys {
 pub struct KeyPage {
     /// At most 1,000 keys. A page may be short or empty although more keys follow.
     pub keys: Vec<Bytes>,
-    /// The sort key that goes with each key. They are empty unless the bucket is sorted.
+    /// The sort key of each entry in `keys`. All are empty unless the bucket is sorted.
     pub sorts: Vec<Bytes>,
     /// The cursor for the next page. The listing has ended only when this is `None`.
     pub next: Option<Cursor>,
@@ -72,7 +72,7 @@ impl Keys {
         self
     }
 
-    /// Sets how many replicas of each key must answer: 1 to n. With fewer than the bucket's r, the
+    /// Sets how many replicas of each key must respond: 1 to n. With fewer than the bucket's r, the
     /// listing may miss acknowledged keys.
     pub const fn r(mut self, r: u8) -> Self {
         self.request.r = Some(r);
@@ -114,7 +114,7 @@ impl Keys {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorCode::Unavailable) if too few replicas of some keys answered, and the
+    /// [`Unavailable`](crate::ErrorCode::Unavailable) if too few replicas of some keys responded, and the
     /// errors of [every operation](Error#errors-of-every-operation). A limit of 0 is invalid.
     pub async fn page(&self) -> Result<KeyPage> {
         let reply = self.page_raw().await?;

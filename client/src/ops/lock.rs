@@ -1,7 +1,7 @@
 //! A lock with a lease, on a key of a strong bucket.
 //!
-//! Tasks on the client's own runtime take, renew and release it. So a caller that is cancelled at any point
-//! leaves no lock behind, and one that blocks its runtime does not lose it.
+//! Tasks on the client's own runtime acquire, renew and release the lock. A cancelled caller therefore never
+//! leaks the lock, and a caller that blocks its own runtime does not lose it.
 
 use std::time::Duration;
 
@@ -46,14 +46,14 @@ pub struct Lock {
 #[must_use = "dropping this releases the lock"]
 pub struct LockGuard {
     token: u64,
-    /// Until when the lock is certainly held. The channel closes when the lock is lost.
+    /// The time until which the lock is safely held. The channel closes when the lock is lost.
     pub(crate) held_until: watch::Receiver<Instant>,
     release: DropGuard,
     renewer: JoinHandle<Result<()>>,
 }
 
-/// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
-/// The `permit` is for the first attempt only, so that a lock without a majority holds up nobody else.
+/// Retries a write until its outcome is known or cannot be determined, and returns the key's new version. The
+/// queue `permit` is released after the first attempt, so that retries do not block other operations.
 async fn retry_until_definite<Kind>(
     mut write: Write<Kind>,
     mut permit: Option<Permit>,
@@ -94,8 +94,8 @@ impl Lock {
         self
     }
 
-    /// Sets how long the lock outlasts a holder that has died: 1 second to 1 day, by default 10 seconds. The
-    /// holder renews it after a third of that.
+    /// Sets the lease, after which a crashed holder's lock expires: 1 second to 1 day, by default 10 seconds.
+    /// The holder renews the lock after a third of the lease.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease;
         self
@@ -105,21 +105,21 @@ impl Lock {
         Put::put(self.scope.clone(), &self.key, self.holder.clone()).ttl(self.lease)
     }
 
-    /// Returns until when a write that was first sent at `sent` certainly holds the lock. A tenth of the
-    /// lease is left for clocks that differ, and for the holder to stop.
+    /// Returns the time until which the lock is safely held, if its write was first sent at `sent`. The last
+    /// tenth of the lease is a margin for clock skew, and for the holder to stop its work.
     fn lease_deadline(&self, sent: Instant) -> Instant {
         sent + self.lease / 10 * 9
     }
 
     /// Waits until the lock is free, without polling, and takes it. Waiters get it in no particular order.
     ///
-    /// This outlasts nodes that are down. To give up, drop the future, for example with
-    /// `tokio::time::timeout`. A lock that was being taken just then is released in the background.
+    /// Retries indefinitely while nodes are down. To cancel, drop the future, for example with
+    /// `tokio::time::timeout`. If an attempt in flight still acquires the lock, it is released automatically.
     ///
     /// # Errors
     ///
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the bucket is not strong, or the lease is out of
-    /// range; and those errors of [every operation](Error#errors-of-every-operation) that do not pass.
+    /// range; and the non-transient errors of [every operation](Error#errors-of-every-operation).
     pub async fn acquire(mut self) -> Result<LockGuard> {
         if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
             || self.pin_bucket_id().await? != Mode::Strong
@@ -193,7 +193,7 @@ impl Lock {
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
             return Ok(Some(self.guard(token, sent)));
         }
-        // Nobody wants the lock any longer, or the answer has come so late that the lease may be over.
+        // Release the lock: the caller has cancelled, or the response was so late that the lease may be over.
         drop(timeout_at(Instant::now() + self.lease, self.delete(token)).await);
         Ok(None)
     }
@@ -236,7 +236,7 @@ impl Lock {
         }
     }
 
-    /// Renews the lock until it is released. Dropping `deadline_sender` tells the holder that it is over.
+    /// Renews the lock until it is released. Dropping `deadline_sender` signals that it is no longer held.
     async fn keep_renewing(
         self,
         mut version: u64,
@@ -248,7 +248,7 @@ impl Lock {
             tokio::select! {
                 biased;
                 () = released.cancelled() => break,
-                // The holder may still be at work, so the lock stays taken until its lease ends.
+                // Do not release the lock, because the holder may still be using it. Let the lease expire.
                 () = self.scope.client.pool.closing.cancelled() => return Err(Error::lock_lost()),
                 () = sleep_until(sent + self.lease / 3) => {}
             }
@@ -259,7 +259,8 @@ impl Lock {
                 retry_until_definite(self.put().if_version(version), None),
             )
             .await;
-            // A process that was paused may have renewed in time for the nodes, but not for its own promise.
+            // After a process pause, a renewal may succeed past the holder's deadline. Treat the lock as
+            // lost.
             let renewal = renewal.ok().filter(|_| Instant::now() < until);
             version = renewal.ok_or_else(Error::lock_lost)??;
             sent = now;
@@ -270,7 +271,7 @@ impl Lock {
             .map_err(|_| Error::lock_lost())?
     }
 
-    /// Deletes only this holder's version: after the lease, another one may have the lock.
+    /// Deletes the key only if it still has `version`, because another client may hold the lock by now.
     async fn delete(&self, version: u64) -> Result<()> {
         retry_until_definite(
             Delete::delete(self.scope.clone(), &self.key).if_version(version),
@@ -284,14 +285,14 @@ impl Lock {
 impl LockGuard {
     /// Returns the fencing token: a number that is higher for each later holder of this lock.
     ///
-    /// A process that is paused may act after its lease. So whatever the lock protects must refuse a token
-    /// that is lower than the highest it has seen.
+    /// A paused process may act after its lease has expired. The protected resource must therefore reject any
+    /// token that is lower than the highest it has seen.
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// Returns when the lock may be lost: it could not be renewed in time, or somebody has changed its key.
-    /// In the first case, a tenth of the lease is left to stop.
+    /// Completes when the lock may have been lost, because a renewal timed out or another client changed the
+    /// key. After a timeout, the holder has a tenth of the lease left to stop its work.
     pub async fn lost(&self) {
         let mut renewals = self.held_until.clone();
         while renewals.changed().await.is_ok() {}
@@ -303,7 +304,7 @@ impl LockGuard {
         self.held_until.has_changed().is_err() || *self.held_until.borrow() <= Instant::now()
     }
 
-    /// Releases the lock, and wakes those who wait for it.
+    /// Releases the lock, and wakes the clients that are waiting for it.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Waiting until a key, or a page of items, differs from what the caller has seen.
+//! Long polling: waits until a key or a page of items differs from an earlier result.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     retry::Backoff,
 };
 
-/// The pause after a read that too few replicas have answered.
+/// The minimum pause before retrying after a transient error, such as a missed read quorum.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The longest wait of one request. Each new request costs a read.
@@ -25,7 +25,7 @@ pub(super) fn wait_and_timeout(scope: &OpScope, wait: Duration) -> (u32, Option<
     (wait_ms, Some(timeout))
 }
 
-/// Returns the answer to the read once it differs, or `None` after `wait`. Outlasts failures that pass.
+/// Returns the read's result as soon as it changes, or `None` after `wait`. Retries transient errors.
 pub(super) async fn until_changed(
     scope: &OpScope,
     watched: WatchedRead,

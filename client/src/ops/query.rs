@@ -1,4 +1,4 @@
-//! Queries: a range of the items of a key, or of the terms of an index.
+//! Range queries over the items of a collection, or over the terms (indexed values) of a secondary index.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     sibling::{Conflict, Sibling, conflicts_of},
 };
 
-/// An item of a collection, or a hit in an index, with what a get of it would return.
+/// One result of a collection or index query, with its values and causal context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Item {
@@ -86,21 +86,21 @@ pub struct ItemPage {
     pub items: Vec<Item>,
     /// The cursor for the next page. The query has ended only when this is `None`.
     pub next: Option<Cursor>,
-    /// How many records the node looked at, deleted ones included: at most 10,000, unless it waited.
+    /// The number of records scanned, including tombstones. At most 10,000, except in a long poll.
     pub examined: u32,
     digest: u64,
 }
 
 /// A query, from [`Bucket::items`](crate::Bucket::items) or [`Bucket::find`](crate::Bucket::find).
 ///
-/// Each item is as new as a get with the same `r` would return it, but a query is no snapshot. It never
-/// asks fallbacks, and does not belong to a session. In an index of numbers, give bounds as decimal text.
+/// Each item is as fresh as a get with the same `r`, but a query is not a snapshot. It never reads from
+/// fallbacks, and has no session guarantees. For a numeric index, give bounds as decimal text.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `page` or another method asks for items"]
 pub struct Query {
     scope: OpScope,
     request: QueryRequest,
-    /// How many more items are wanted.
+    /// The maximum number of items still to fetch.
     limit: u64,
     /// The items that `next` has fetched and not returned.
     buffered: VecDeque<Item>,
@@ -138,7 +138,7 @@ impl Query {
         self
     }
 
-    /// Sets the lower bound, which is included. It is the lower one in both directions.
+    /// Sets the inclusive lower bound, in both ascending and descending queries.
     pub fn from(mut self, lowest: impl AsRef<[u8]>) -> Self {
         self.request.range.from = Some(Bytes::copy_from_slice(lowest.as_ref()));
         self
@@ -150,14 +150,14 @@ impl Query {
         self
     }
 
-    /// Finds, instead of a range, the keys with a value that the index has skipped: it is no JSON or has over
-    /// 256 KiB, or its field has another type or over 64 elements. Other queries may miss these keys.
+    /// Selects, instead of a range, the keys that could not be indexed: the value is not JSON or exceeds 256
+    /// KiB, or the field has the wrong type or over 64 elements. Other queries may miss these keys.
     pub const fn skipped(mut self) -> Self {
         self.request.range.skipped = true;
         self
     }
 
-    /// Returns the items in descending order. That costs no more.
+    /// Returns the items in descending order, at no extra cost.
     pub const fn reverse(mut self) -> Self {
         self.request.reverse = true;
         self
@@ -176,7 +176,7 @@ impl Query {
         self
     }
 
-    /// Sets how many replicas of each item must answer: 1 to n. Strong buckets refuse this option.
+    /// Sets how many replicas of each item must respond: 1 to n. Strong buckets reject this option.
     pub const fn r(mut self, r: u8) -> Self {
         self.request.r = Some(r);
         self
@@ -193,7 +193,7 @@ impl Query {
     ///
     /// # Errors
     ///
-    /// - [`Unavailable`](ErrorCode::Unavailable): too few replicas answered.
+    /// - [`Unavailable`](ErrorCode::Unavailable): too few replicas responded.
     /// - [`UnknownIndex`](ErrorCode::UnknownIndex), or [`IndexBuilding`](ErrorCode::IndexBuilding) while
     ///   too few nodes have built it.
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
@@ -202,15 +202,15 @@ impl Query {
         self.page_raw().await.map(|reply| self.page_of(reply))
     }
 
-    /// Fetches the page as soon as its items differ from those of `seen`, an earlier result of this query.
-    /// Returns `None` if they have not within `wait`. Only collections can be waited for, not indexes.
+    /// Waits until the items differ from `seen`, an earlier result of this query, and returns the new page.
+    /// Returns `None` if nothing changes within `wait`. Supported for collections, but not for indexes.
     ///
-    /// The node watches the first `limit` items, up to 1,000 or 1 MiB, however many deleted ones lie between.
+    /// The node watches the first `limit` items, up to 1,000 or 1 MiB, skipping any number of deleted items.
     /// If it cannot read that far within the timeout, it returns a shorter page with a cursor.
     ///
     /// # Errors
     ///
-    /// Those of [`page`](Self::page); `Unavailable` only at the end of the wait.
+    /// The errors of [`page`](Self::page); `Unavailable` only at the end of the wait.
     pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
         let watched = WatchedRead::Items {
             query: self.next_request(),
@@ -268,7 +268,7 @@ impl Query {
     ///
     /// # Errors
     ///
-    /// Those of [`page`](Self::page).
+    /// The errors of [`page`](Self::page).
     pub async fn count(mut self) -> Result<u64> {
         let mut count = 0;
         while let Some(items) = self.next_page().await? {
@@ -277,23 +277,23 @@ impl Query {
         Ok(count)
     }
 
-    /// Deletes the items one by one, each as the query has read it, and returns their number. A value that is
-    /// written meanwhile stays, unless the last write wins.
+    /// Deletes the matching items individually, and returns their number. Only the versions that the query
+    /// read are deleted, so concurrent writes survive, except in last-write-wins buckets.
     ///
     /// # Errors
     ///
-    /// Those of [`page`](Self::page) and of [a write](crate::Write::send). Some items may be deleted by
+    /// The errors of [`page`](Self::page) and of [a write](crate::Write::send). Some items may be deleted by
     /// then. Call it again to delete the rest. An empty prefix or bound is invalid: it is usually a
     /// variable that was not set, and could select every item.
     pub async fn delete(self) -> Result<u64> {
         self.delete_with(|_| {}).await
     }
 
-    /// As [`delete`](Self::delete), and tells `progress` the number so far after each page.
+    /// Like [`delete`](Self::delete), but calls `progress` with the running total after each page.
     ///
     /// # Errors
     ///
-    /// Those of [`delete`](Self::delete).
+    /// The errors of [`delete`](Self::delete).
     pub async fn delete_with(mut self, mut progress: impl FnMut(u64)) -> Result<u64> {
         let QueryRange {
             prefix, from, to, ..
@@ -314,7 +314,7 @@ impl Query {
                 let delete = Delete::delete(self.scope.clone(), &item.key);
                 delete.sort(&item.sort).context(&item.context)
             };
-            // An index may list one key under several terms.
+            // Skip the batch's duplicate check, because an index may list one key under several terms.
             let results = items
                 .iter()
                 .map(delete)
@@ -324,7 +324,7 @@ impl Query {
             for (item, result) in items.iter().zip(results) {
                 match result {
                     Ok(_) => count += 1,
-                    // The strong item has been written since it was read.
+                    // In a strong bucket, a conflict means that the item changed after the read. Keep it.
                     Err(error) if item.version.is_some() && error.code() == ErrorCode::Conflict => {
                     }
                     Err(error) => return Err(error.without_op_id()),
@@ -335,7 +335,7 @@ impl Query {
         Ok(count)
     }
 
-    /// Returns what `next` has left of its page, or else fetches the next one. `None` at the end.
+    /// Returns the buffered items, or else fetches the next page. Returns `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Vec<Item>>> {
         if !self.buffered.is_empty() {
             return Ok(Some(std::mem::take(&mut self.buffered).into()));

@@ -28,8 +28,8 @@ impl OpScope {
         }
     }
 
-    /// Waits in the client's queue once for all requests of an operation, and deducts that from its timeout.
-    /// `bytes` is the size of its value.
+    /// Acquires one admission permit for all requests of an operation, and deducts the queueing time from an
+    /// explicit timeout. `bytes` is the size of the operation's value.
     pub(crate) async fn acquire_permit(&mut self, bytes: usize) -> Result<Option<Permit>> {
         if self.client.skips_queue {
             return Ok(None);

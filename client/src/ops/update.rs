@@ -17,13 +17,13 @@ use crate::{
     sibling::Sibling,
 };
 
-/// A read, a merge and a write of one key, from [`Bucket::update`](crate::Bucket::update). The result
-/// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
-/// latest expiry and the type of the newest. A new key gets the bucket's ttl.
+/// A read-modify-write of one key, from [`Bucket::update`](crate::Bucket::update). The result keeps the old
+/// value's expiry and media type, unless new ones are set. With several siblings, it gets the latest expiry
+/// and the newest sibling's type. A new key gets the bucket's TTL.
 ///
-/// A renewal between the read and the write is preserved. In a bucket with siblings, the write must be able
-/// to see it: a renewal that is still in progress, or on the other side of a partition, can be lost. An edit
-/// of a document sets the expiry as a patch does, so it applies the bucket's ttl if there is one.
+/// A TTL renewal between the read and the write is preserved. In a siblings bucket, however, a renewal can be
+/// lost if it is still in progress or on the other side of a network partition. A document edit sets the
+/// expiry as a patch does, so it applies the bucket's TTL if there is one.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
@@ -32,7 +32,7 @@ pub struct Update<Merge> {
     put: Put,
     merge: Merge,
     keeps_content_type: bool,
-    /// True if a document's expiry is left to the node, as in a patch.
+    /// True for `edit_json`, which lets the node set a document's expiry instead of copying the old one.
     is_edit: bool,
 }
 
@@ -66,7 +66,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    /// Sets how many nodes must answer the read, as [`Get::r`] does.
+    /// Sets how many nodes must respond to the read, as [`Get::r`] does.
     pub fn r(mut self, r: u8) -> Self {
         self.get = self.get.r(r);
         self
@@ -102,7 +102,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    /// Keeps the new value for ever, even if the bucket has a ttl.
+    /// Keeps the new value forever, even if the bucket has a ttl.
     pub fn never_expires(mut self) -> Self {
         self.put = self.put.never_expires();
         self
@@ -140,7 +140,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     ///
     /// # Errors
     ///
-    /// Those of [a get](Get::send) and of [a put](crate::Write::send).
+    /// The errors of [a get](Get::send) and of [a put](crate::Write::send).
     /// [`Conflict`](ErrorCode::Conflict) means that concurrent writes defeated every attempt until
     /// the timeout. After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update
     /// might merge with the result of this one, and so apply its change twice.
@@ -158,7 +158,8 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             let mut put = self.replacement_put(&got.siblings);
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
-            // With w = 1 the check needs every replica, so leave time for a write without it.
+            // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional
+            // write.
             let divisor = if put.request.w == Some(1) { 2 } else { 1 };
             let mut result = checked.timeout(left() / divisor).send().await;
             let is_unchecked =

@@ -41,9 +41,9 @@ pub type Delete = Write<kind::Tombstone>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Written {
-    /// The names of the nodes that had the write on disk before this answer.
+    /// The names of the nodes that had the write on disk before this response.
     pub durable_on: Vec<String>,
-    /// The names of the nodes that had the write, also if only in memory.
+    /// The names of the nodes that had the write, even if only in memory.
     pub stored_on: Vec<String>,
     /// How many of the nodes in `stored_on` are fallbacks, which keep the write as a hint for a replica.
     pub hinted: u8,
@@ -51,12 +51,12 @@ pub struct Written {
     pub op_id: OpId,
     /// In strong buckets: the key's version after the write.
     pub version: Option<u64>,
-    /// After an [`increment`](crate::Bucket::increment): the new number. That of a counter is one replica's
-    /// view, so two increments may return the same number.
+    /// The new value after an [`increment`](crate::Bucket::increment). In a counter bucket this is one
+    /// replica's view, so two increments may return the same number.
     pub sum: Option<i64>,
-    /// `None` if the response had no room for the values of other writers.
+    /// `None` if the response omitted other writers' values because they were too large.
     context: Option<Context>,
-    /// All siblings of the key if another write has left one of them; otherwise empty.
+    /// All siblings of the key if any comes from another write; otherwise empty.
     conflicting: Vec<Sibling>,
     document: Option<Box<Sibling>>,
 }
@@ -82,9 +82,8 @@ impl Written {
         })
     }
 
-    /// In a document bucket: returns the document after the write, merged with the other writes that its
-    /// coordinator knew. `None` if no document is left or the response had no room for it, and in other
-    /// modes.
+    /// Returns the document after the write, merged with the other writes known to the coordinator. `None` if
+    /// the document was deleted or too large for the response, or if this is not a document bucket.
     pub fn document(&self) -> Option<&Sibling> {
         self.document.as_deref()
     }
@@ -120,7 +119,7 @@ impl Written {
     }
 }
 
-/// Returns the version of a document: an object that no single operation has written.
+/// Returns the merged document in a reply, if any: a single JSON object with an all-zero operation id.
 fn merged_document(reply: &WriteReply) -> Option<&Version> {
     let [only] = &reply.siblings[..] else {
         return None;
@@ -152,7 +151,7 @@ pub struct Write<Kind> {
     /// True if the caller has set the causal context, even to `None`. A session then does not add its own.
     has_own_context: bool,
     /// True if a later builder call would silently cancel a condition such as `if_match`. `send` then
-    /// refuses the write.
+    /// rejects the write.
     has_conflicting_conditions: bool,
     kind: PhantomData<Kind>,
 }
@@ -176,7 +175,7 @@ impl Put {
     /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
     /// whole milliseconds. Zero means [no expiry](Self::never_expires).
     ///
-    /// Nodes refuse a write with a ttl until a majority of them has compared their clocks.
+    /// Nodes reject a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.expiry(Some(millis_ceil(ttl)), None)
     }
@@ -190,7 +189,7 @@ impl Put {
         )
     }
 
-    /// Keeps the value for ever, even if the bucket has a ttl.
+    /// Keeps the value forever, even if the bucket has a ttl.
     pub const fn never_expires(self) -> Self {
         self.expiry(Some(0), None)
     }
@@ -208,7 +207,7 @@ impl Delete {
     }
 
     /// Deletes without reading the key first. That saves a round trip in buckets that keep one value
-    /// for each key. Buckets with siblings or counters refuse a blind delete without a context, with
+    /// for each key. Buckets with siblings or counters reject a blind delete without a context, with
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument): it would remove nothing.
     pub const fn blind(mut self) -> Self {
         self.request.blind = true;
@@ -242,10 +241,10 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
-    /// means that the read saw nothing. Where the last write wins, a write replaces the value whatever its
-    /// context, so use [`if_match`](Self::if_match) there. In a strong bucket, a context is a condition, and
-    /// `None` requires a missing key.
+    /// Replaces exactly the values that this context covers. Pass `&got.context` directly; `None` means that
+    /// the read found no key. A last-write-wins bucket replaces the value regardless of the context, so use
+    /// [`if_match`](Self::if_match) there. In a strong bucket, the context is a precondition, and `None`
+    /// requires that the key does not exist.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         let context = context.into();
         self.has_conflicting_conditions |= self.request.condition == Condition::IfMatch;
@@ -270,16 +269,16 @@ impl<Kind> Write<Kind> {
     /// Writes only if the key has exactly the values that the context covers, and replaces them. With
     /// `None`, the key must have no value.
     ///
-    /// In strong buckets, conditions are exact. In others, two racing writers may both succeed. A write
-    /// that is refused was certainly not applied. To check a condition, the coordinator reads from more
-    /// than n - w replicas, so a lower w makes conditions *less* available.
+    /// Conditions are atomic only in strong buckets; elsewhere, two racing writers may both succeed. A
+    /// rejected write was certainly not applied. To check a condition, the coordinator reads from more than n
+    /// - w replicas, so a lower w makes conditional writes *less* available.
     ///
     /// ```no_run
     /// # use quorate_client::*;
     /// # async fn example(bucket: Bucket) -> Result<()> {
     /// let got = bucket.get("k").send().await?;
     /// match bucket.put("k", "v").if_match(&got.context).send().await {
-    ///     Ok(_) => println!("nobody came between"),
+    ///     Ok(_) => println!("no concurrent write"),
     ///     Err(error) if error.code() == ErrorCode::Conflict => println!("nothing was changed"),
     ///     Err(error) => return Err(error),
     /// }
@@ -293,7 +292,7 @@ impl<Kind> Write<Kind> {
         self.context(context).with_condition(Condition::IfMatch)
     }
 
-    /// Writes only if the key has no value. This is exact only in strong buckets.
+    /// Writes only if the key has no value. The check is atomic only in strong buckets.
     pub fn if_absent(self) -> Self {
         self.with_condition(Condition::IfAbsent)
     }
@@ -313,7 +312,7 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sets how many nodes must have the write on disk: 1 to the bucket's n. Strong buckets refuse
+    /// Sets how many nodes must have the write on disk: 1 to the bucket's n. Strong buckets reject
     /// this option, as well as `pw` and `sloppy`.
     pub const fn w(mut self, w: u8) -> Self {
         self.request.w = Some(w);
@@ -326,15 +325,15 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sets in how many sites `w` nodes must have the write; the default is one, the client's own. With two
-    /// or more, the write outlives the loss of a site, and takes a round trip to another. A delete that reads
-    /// first reads as many sites. Strong buckets refuse this option.
+    /// Sets the number of sites that must each reach the write quorum; by default, only the client's site.
+    /// With two or more, the write survives the loss of a site, but costs a cross-site round trip. The read
+    /// before a delete uses the same setting. Strong buckets reject this option.
     pub const fn sites(mut self, sites: Sites) -> Self {
         self.request.sites = Some(sites);
         self
     }
 
-    /// Sets whether fallbacks may stand in for replicas that are out of reach.
+    /// Sets whether fallback nodes may replace unreachable replicas (a sloppy quorum).
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
         self.request.sloppy = Some(sloppy);
         self
@@ -353,8 +352,8 @@ impl<Kind> Write<Kind> {
 
     /// Repeats a write whose outcome was unknown, under its [operation id](Self::op_id).
     ///
-    /// A counter needs to be told so. It then keeps a note of the increment, and counts it once however
-    /// late the first attempt arrives. With the id alone, a busy counter knows only the last 30 seconds.
+    /// Use this to retry increments: the counter then records the id, and counts it once however late the
+    /// first attempt arrives. With `op_id` alone, a busy counter deduplicates for only 30 seconds.
     pub const fn again(mut self, id: OpId) -> Self {
         self.request.resent = true;
         self.op_id(id)
@@ -366,19 +365,19 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Writes, and retries until the timeout where that can help.
+    /// Sends the write, and retries transient failures until the timeout.
     ///
     /// # Errors
     ///
     /// Only after [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome) may the write have been applied. All
     /// other errors mean that it was not:
     ///
-    /// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are within reach.
+    /// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are reachable.
     /// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold.
     /// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
-    /// - [`BadContext`](crate::ErrorCode::BadContext): the context is damaged, or belongs to another key.
+    /// - [`BadContext`](crate::ErrorCode::BadContext): the context is corrupt, or belongs to another key.
     /// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
-    /// - [`CounterFull`](crate::ErrorCode::CounterFull): the counter must be folded first.
+    /// - [`CounterFull`](crate::ErrorCode::CounterFull): the counter must be compacted first.
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Written> {
         let value = self.request.value.clone();
@@ -411,7 +410,8 @@ impl<Kind> Write<Kind> {
         }
         let begun = session.map(|session| session.begin_write(name(&self.request)));
         let session_write = begun.transpose()?;
-        // With the session's context, a patch would conflict with writes that have ended since its last read.
+        // Patches omit the session's context, or they would conflict with writes since the session's last
+        // read.
         let is_patch = self.request.update == UpdateKind::Patch;
         if !self.has_own_context
             && !is_patch
@@ -421,7 +421,7 @@ impl<Kind> Write<Kind> {
         {
             self = self.context(context);
         }
-        // A session's context is from before the queue, and the date in the id from after it.
+        // Queue here: after taking the session's context, but before timestamping the operation id.
         let bytes = self.request.value.as_ref().map_or(0, Bytes::len);
         let _permit = self.scope.acquire_permit(bytes).await?;
         if self.reads_first {

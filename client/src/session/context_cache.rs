@@ -1,4 +1,4 @@
-//! Remembers which versions of each key a session has seen. Pure.
+//! Tracks which versions of each key a session has seen. Performs no I/O.
 //!
 //! For each key it keeps the contexts that the next read must cover. The context of that read then
 //! replaces them. The context of a write replaces the one that the write was sent with. If there
@@ -97,8 +97,7 @@ impl ContextCache {
             if sent.iter().any(|observed| !observed.on_owners) {
                 return Err(StaleRead);
             }
-            // All replicas agree that the key is unknown: it was deleted, and its tombstone
-            // collected.
+            // No replica has the key, so it was deleted and its tombstone has been purged.
             self.replace(name, sent, None);
             return Ok(());
         };

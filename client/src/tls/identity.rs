@@ -12,7 +12,6 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-/// Scheme of the URI, with its slashes.
 const SCHEME: &str = "quorate://";
 
 /// What the owner of a certificate may do.
@@ -53,7 +52,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The content of the URI in a certificate.
+/// The cluster, role and name in a certificate's `quorate://` URI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The id of the cluster.
@@ -62,7 +61,7 @@ pub struct Identity {
     pub role: Role,
     /// The name of the owner; for a node, its name in the ring.
     pub name: String,
-    /// True if the owner may do only what is granted to its name. Only for the roles read and write.
+    /// True if access is limited to the buckets granted to `name`. Only for the roles read and write.
     pub scoped: bool,
 }
 

@@ -26,7 +26,7 @@ use super::{
     identity::{Identity, IdentityError, Role},
 };
 
-/// Why a certificate from the right CA is refused.
+/// Why a certificate from the right CA is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum CertificateRejection {
     #[error(transparent)]

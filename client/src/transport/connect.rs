@@ -1,7 +1,7 @@
 //! Connects to a host that may have several IP addresses, some of them unreachable.
 //!
-//! All of them are tried, as in Happy Eyeballs (RFC 8305): the next one starts when the last has
-//! failed, or has been silent for a quarter of a second. The first connection wins.
+//! The addresses are tried as in Happy Eyeballs (RFC 8305): each attempt starts when the previous one has
+//! failed, or has had no response for 250 ms. The first connection wins.
 
 use std::{
     future::pending,
@@ -34,7 +34,7 @@ pub fn client_endpoint() -> io::Result<Endpoint> {
     Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
 }
 
-/// Connects to `HOST:DEFAULT_PORT`, using the first of its addresses that answers. The caller sets a
+/// Connects to `HOST:PORT`, using the first of its addresses that responds. The caller sets a
 /// timeout, which [`ConnectFailure::timed_out`] explains.
 pub async fn connect(
     endpoint: &Endpoint,
@@ -45,7 +45,7 @@ pub async fn connect(
     let mut resolution = resolver.resolve(address).await;
     loop {
         let addresses = resolution.addresses.clone().into_iter();
-        // A slow lookup may show meanwhile that the remembered addresses are outdated.
+        // Start again if a slow DNS lookup finishes with addresses that differ from the cached ones.
         let dialled = tokio::select! {
             biased;
             Some(moved) = resolver.until_changed(address, &resolution.addresses) => {
@@ -61,7 +61,7 @@ pub async fn connect(
     }
 }
 
-/// Connects to the first address that answers. `None` if there are no addresses. If all fail, returns the
+/// Connects to the first address that responds. `None` if there are no addresses. If all fail, returns the
 /// most informative error.
 pub async fn connect_any(
     endpoint: &Endpoint,
@@ -95,7 +95,7 @@ pub async fn connect_any(
                     failure = Some(error);
                 }
             }
-            // Go on to the next address: this one has not answered yet, or its task panicked.
+            // Try the next address: this one has not responded yet, or its task panicked.
             Ok(Some(Err(_)) | None) | Err(_) => {}
         }
     }

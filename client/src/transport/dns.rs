@@ -1,11 +1,11 @@
-//! Resolves host names, and remembers their addresses for the times when DNS is slow or down.
+//! Resolves host names, and caches their addresses as a fallback for when DNS is slow or down.
 //!
-//! A remembered address never expires, because a wrong one is harmless: nodes are identified by their
+//! A cached address never expires, because a wrong one is harmless: nodes are identified by their
 //! certificates. Each successful lookup replaces it.
 //!
 //! A lookup cannot be cancelled, and may block for many seconds. It therefore runs on a detached thread,
-//! which delays neither a runtime's shutdown nor the exit of the process. A name has one lookup at a time,
-//! and a result that is too late for one connection attempt serves the next.
+//! which delays neither runtime shutdown nor process exit. Only one lookup per name runs at a time, and a
+//! result that arrives too late for one connection attempt is used by the next.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,11 +23,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// How many names are remembered. The least recently used one is forgotten first.
+/// The capacity of the LRU cache of host names.
 const CACHED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
-/// How many of a name's addresses are kept when another one is suggested.
+/// How many of a name's cached addresses are kept when a fallback address is added.
 const CACHED_ADDRESSES_MAX: usize = 7;
-/// How long a lookup may take before remembered addresses are used.
+/// How long a lookup may take before cached addresses are used.
 const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(50);
 /// How long the result of a lookup is reused.
 const LOOKUP_TTL: Duration = Duration::from_secs(1);
@@ -43,11 +43,11 @@ pub enum DnsFailure {
     Failed(String),
 }
 
-/// What is known about one `HOST:DEFAULT_PORT`.
+/// The cached addresses and the lookup state of one `HOST:PORT`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Resolution {
     pub(super) addresses: Vec<SocketAddr>,
-    /// The outcome of the latest lookup. If this is set, `addresses` may be empty or outdated.
+    /// Set if the latest lookup failed or is still running. `addresses` may then be empty or outdated.
     pub(super) failure: Option<DnsFailure>,
     /// When a lookup last ended.
     last_lookup_at: Option<Instant>,
@@ -58,7 +58,7 @@ impl Resolution {
         self.failure == Some(DnsFailure::Slow)
     }
 
-    /// Ignores the order, which name servers rotate.
+    /// Compares the addresses as sets, because name servers rotate their order.
     fn differs_from(&self, addresses: &[SocketAddr]) -> bool {
         self.addresses.iter().collect::<BTreeSet<_>>() != addresses.iter().collect()
     }
@@ -67,7 +67,7 @@ impl Resolution {
 type NameCache = LruCache<String, watch::Sender<Resolution>>;
 type LookupFn = fn(&str) -> io::Result<Vec<SocketAddr>>;
 
-/// A cache in front of the system's resolver. All names have the form `HOST:DEFAULT_PORT`.
+/// A cache in front of the system's resolver. All names have the form `HOST:PORT`.
 #[derive(Debug)]
 pub struct Resolver {
     names: Mutex<NameCache>,
@@ -92,7 +92,7 @@ impl Resolver {
         }
     }
 
-    /// Returns the remembered addresses of all names.
+    /// Returns the cached addresses of all names.
     #[must_use]
     pub fn cached_addresses(&self) -> BTreeMap<String, Vec<SocketAddr>> {
         self.names()
@@ -131,7 +131,7 @@ impl Resolver {
     ///
     /// # Errors
     ///
-    /// If the lookup fails and no address is remembered.
+    /// If the lookup fails and no address is cached.
     pub async fn until_resolved(&self, name: &str) -> Result<(), DnsFailure> {
         let resolution = self.resolve(name).await;
         let failure = resolution
@@ -145,7 +145,7 @@ impl Resolver {
         self.resolve(name).await.addresses
     }
 
-    /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is remembered.
+    /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is cached.
     pub(super) async fn resolve(&self, name: &str) -> Resolution {
         if let Some(entry) = self.entry(name) {
             self.refresh(name, &entry);
@@ -166,7 +166,7 @@ impl Resolver {
         self.cached(name)
     }
 
-    /// Returns what is known about `name`, without a lookup.
+    /// Returns the cache entry for `name`, without starting a lookup.
     pub(super) fn cached(&self, name: &str) -> Resolution {
         match self.entry(name) {
             Some(entry) => entry.borrow().clone(),
@@ -177,7 +177,7 @@ impl Resolver {
         }
     }
 
-    /// Waits until `name` has other addresses than `old`. Returns `None` at once for an IP address.
+    /// Waits until `name` has other addresses than `old`. Returns `None` immediately for an IP address.
     pub(super) async fn until_changed(&self, name: &str, old: &[SocketAddr]) -> Option<Resolution> {
         let mut updates = self.entry(name)?.subscribe();
         let moved = updates.wait_for(|cached| cached.differs_from(old)).await;

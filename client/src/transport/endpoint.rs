@@ -18,7 +18,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 
 /// Secret keys of an endpoint that must survive restarts. With the same keys, a restarted process
-/// can tell its peers at once that their old connections are gone.
+/// can tell its peers immediately that their old connections are gone.
 #[derive(Clone)]
 pub struct EndpointKeys([u8; Self::BYTES]);
 

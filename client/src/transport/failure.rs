@@ -15,7 +15,7 @@ pub enum ConnectFailure {
     /// The name has no known address.
     #[error(transparent)]
     Dns(#[from] DnsFailure),
-    /// DNS is not working, and the remembered addresses have failed. They may be another host's by now.
+    /// DNS is not working, and the cached addresses failed too. They may now belong to another host.
     #[error("{0}, and the last known address failed: {1}")]
     CachedAddress(DnsFailure, Box<Self>),
     /// An endpoint with an IPv4 socket was asked to dial an IPv6 address.
@@ -38,7 +38,7 @@ pub enum ConnectFailure {
 }
 
 impl ConnectFailure {
-    /// Returns the likely reason why an attempt to connect to `HOST:DEFAULT_PORT` has timed out.
+    /// Returns the likely reason why an attempt to connect to `HOST:PORT` has timed out.
     #[must_use]
     pub fn timed_out(address: &str) -> Self {
         Self::NoResponse.with_dns_failure(Resolver::system().cached(address))
@@ -62,7 +62,7 @@ impl ConnectFailure {
         }
     }
 
-    /// Blames DNS as well, unless it has confirmed the addresses.
+    /// Adds the DNS failure to this error, unless the latest lookup succeeded.
     pub(super) fn with_dns_failure(self, resolution: Resolution) -> Self {
         match resolution.failure {
             None => self,
@@ -111,7 +111,7 @@ pub(crate) fn is_expiry_alert(code: TransportErrorCode) -> bool {
     code == TransportErrorCode::crypto(AlertDescription::CertificateExpired.into())
 }
 
-/// Rewords the errors that concern certificates.
+/// Formats a connection error, with clearer messages for certificate problems.
 pub(crate) fn describe(error: &ConnectionError) -> String {
     if let ConnectionError::TransportError(local) = error
         && is_expiry_alert(local.code)

@@ -1,7 +1,7 @@
 //! QUIC settings of a connection: windows and timeouts.
 //!
-//! The library's defaults do not fit. One connection could pin unlimited memory, and after a node
-//! was killed and restarted, its peers would send to the old connection for half a minute.
+//! Quinn's defaults are unsuitable. One connection could pin unlimited memory, and after a node was killed
+//! and restarted, its peers would send to the old connection for half a minute.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,11 +12,12 @@ use quinn::{
 
 /// The QUIC flow-control window of a connection: the most bytes that a peer may have in flight on it.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// Most bytes that a peer may have in flight on one stream: half of the connection's window.
+/// The maximum number of bytes that a peer may have in flight on one stream: half of the connection's window.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// Most bytes sent on a connection and not yet acknowledged.
+/// The maximum number of bytes sent on a connection and not yet acknowledged.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
-/// Most streams on one connection. Streams are few and live long, so this is more than enough.
+/// The maximum number of streams on one connection. Streams are few and live long, so this is more than
+/// enough.
 const STREAMS_MAX: u32 = 64;
 /// The round trip time assumed until it is measured.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -26,8 +27,8 @@ const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Buffer for datagrams that have not been read; the oldest are dropped first.
 const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
-/// The largest UDP payload. Connections begin with 1,200 bytes, and probe for what their path carries.
-/// Jumbo frames have more room, but quinn sends ten packets with one call, which Linux limits to 64 KiB.
+/// The largest UDP payload that path MTU discovery tries, starting from 1,200 bytes. Jumbo frames could carry
+/// more, but quinn sends ten packets per system call, which Linux limits to 64 KiB.
 pub const PACKET_BYTES_MAX: u16 = 6_400;
 /// The first congestion window: ten of the largest packets.
 const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;

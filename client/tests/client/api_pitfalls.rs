@@ -1,4 +1,4 @@
-//! Calls that look harmless, and could lose or hide data.
+//! Tests of API calls that look harmless, but could lose or hide data.
 
 use std::{
     sync::{Arc, Mutex},
@@ -16,8 +16,8 @@ use super::{
     write_ack,
 };
 
-/// A simulated node on which every key has the siblings `1` and `2`. It cannot list keys, and never
-/// answers writes of the key `silent`.
+/// A mock node on which every key has the siblings `1` and `2`. It cannot list keys, and never responds to
+/// writes of the key `silent`.
 struct TwoSiblingsNode {
     client: Client,
     bucket: Bucket,

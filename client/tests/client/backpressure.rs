@@ -1,4 +1,4 @@
-//! Bursts of operations, and callers whose runtime idles or ends.
+//! Tests of request bursts, and of callers whose runtime is idle or shuts down.
 
 use std::{
     collections::BTreeSet,
@@ -142,7 +142,7 @@ fn client_outlives_creating_runtime_and_closes_on_drop() {
             .iter()
             .all(|node| node.closed_connections.load(Ordering::SeqCst) > 0)
     };
-    runtime().block_on(wait_until("all nodes are told", all_closed));
+    runtime().block_on(wait_until("all nodes see the close", all_closed));
 }
 
 #[test]

@@ -144,10 +144,10 @@ async fn session_sends_observed_contexts_with_requests() {
     get().await.unwrap();
     session.bucket("b").put("k", "v").send().await.unwrap();
     get().await.unwrap();
-    // The first attempt is refused as stale, the second is answered.
+    // The first attempt is rejected as stale, and the retry succeeds.
     get().await.unwrap();
     assert_eq!(session.len(), 1);
-    // No replica knows the key: it was deleted, and its tombstone collected.
+    // No replica has the key, as if it was deleted and its tombstone purged.
     get().await.unwrap();
     assert!(session.is_empty());
     let other = client.session();

@@ -1,4 +1,4 @@
-//! Nodes whose handshakes are slow, or never end.
+//! Tests of connecting to nodes whose handshakes are slow or never finish.
 
 use std::{
     net::SocketAddr,
@@ -29,7 +29,8 @@ async fn slow_relay(node: SocketAddr, delay_ms: Arc<AtomicU64>) -> String {
         let mut buffer = vec![0; 1 << 16];
         let mut client = node;
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-            // The client's empty probe comes from another socket.
+            // Ignore the empty datagram that tests for a closed port: the client sends it from another
+            // socket.
             if from != node && length > 0 {
                 client = from;
             }

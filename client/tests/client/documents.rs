@@ -13,7 +13,7 @@ use super::{
 
 const DOCUMENT: &str = r#"{"city":"Oslo","price":1.10}"#;
 
-/// Starts a node that answers everything with [`DOCUMENT`], and reports the writes that it gets.
+/// Starts a mock node that returns [`DOCUMENT`] for every request, and reports the writes it receives.
 fn start() -> (MockCluster, Receiver<WriteRequest>) {
     let (sender, writes) = sync_channel(16);
     let react = handler(move |_, request| {
@@ -88,7 +88,7 @@ async fn only_plain_put_overwrites_unread_document_fields() {
             false,
             true,
         ),
-        // The last answer was what the session had sent. This one has another writer's field.
+        // The previous put's response matched its value. This put's response has another writer's field.
         (session.put("k", r#"{"city":"Oslo"}"#), true, false),
         (session.put("k", "{}"), false, true),
     ] {

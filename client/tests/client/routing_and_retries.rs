@@ -144,7 +144,7 @@ async fn stalled_reads_are_hedged_and_then_cancelled() {
     let cluster = MockCluster::start(
         3,
         handler(move |_, request| {
-            // One read in fifty gets no answer, on any node.
+            // One read in fifty gets no response, on any node.
             match counter.fetch_add(1, Ordering::SeqCst) % 50 {
                 49 => Reaction::Ignore,
                 _ => Reaction::Respond(store.respond(request)),
@@ -179,7 +179,7 @@ async fn feed_fails_over_from_stalled_nodes() {
     for _ in 0..100 {
         stalled += usize::from(feed.next().await.unwrap().stalled);
     }
-    // Each of four nodes is asked once. On a slow machine, they may get further turns.
+    // Each of the four stalled nodes is tried once, or several times on a slow machine.
     assert!(stalled <= 20, "{stalled}");
 }
 
@@ -242,7 +242,7 @@ async fn query_skips_empty_pages_and_counts_buffered_items() {
 
 #[tokio::test]
 async fn large_writes_to_unresponsive_node_end_unknown_or_not_applied() {
-    // Answers never arrive, so all requests stay unfinished.
+    // Responses never arrive, so all requests stay unfinished.
     let cluster = MockCluster::start(1, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![7; 3 << 20]);

@@ -1,4 +1,4 @@
-//! Simulated nodes: they speak the protocol, and the test decides their answers.
+//! Mock nodes, which implement the wire protocol and let the test decide each response.
 
 use std::{
     collections::BTreeMap,
@@ -30,9 +30,9 @@ use super::{CLUSTER_ID, CertificateAuthority, key_usages};
 /// How a node reacts to a request.
 pub enum Reaction {
     Respond(Response),
-    /// Answer after this time.
+    /// Respond after this delay.
     RespondAfter(Duration, Response),
-    /// Never answer.
+    /// Never respond.
     Ignore,
     /// Close the connection.
     HangUp,
@@ -40,10 +40,10 @@ pub enum Reaction {
     SendInvalidBytes,
 }
 
-/// Decides how a simulated node reacts. Its arguments are the node's index and the request.
+/// Decides how a mock node reacts. Its arguments are the node's index and the request.
 pub type Handler = Arc<dyn Fn(usize, &Request) -> Reaction + Send + Sync>;
 
-/// A simulated node. It has its own runtime, so that it can be killed.
+/// A mock node. It has its own runtime, so that it can be killed.
 pub struct MockNode {
     runtime: Option<Runtime>,
     pub address: SocketAddr,
@@ -58,10 +58,10 @@ pub struct MockNode {
     senders: ConnectionSenders,
 }
 
-/// A channel to each client connection, for answers and for messages that the node sends unasked.
+/// A channel to each client connection, for responses and pushed ring updates.
 type ConnectionSenders = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
 
-/// A cluster of simulated nodes, and a directory with a profile.
+/// A cluster of mock nodes, and a directory with a profile.
 pub struct MockCluster {
     pub nodes: Vec<MockNode>,
     pub profile: Profile,
@@ -125,7 +125,7 @@ impl MockCluster {
         all.map(|node| node.cancelled.load(Ordering::SeqCst)).sum()
     }
 
-    /// Sends a ring to all clients of a node, unasked.
+    /// Pushes a ring update to all clients of a node.
     pub fn push_ring(&self, number: usize, ring: &Ring) {
         let response = Response::Ring(RingReply {
             ring: ring.to_bytes().into(),
@@ -251,7 +251,7 @@ async fn count_client_close(connection: Connection, closed_connections: Arc<Atom
     }
 }
 
-/// The state that a simulated node needs to serve one connection.
+/// The state that a mock node needs to serve one connection.
 struct ConnectionContext {
     number: usize,
     handler: Handler,
@@ -334,7 +334,7 @@ fn encode(response: &Response, id: u64) -> Bytes {
     out.freeze()
 }
 
-/// The data of the simulated nodes: one value per key, shared by all. A write counter serves as the context.
+/// The data of the mock nodes: one value per key, shared by all. A write counter serves as the context.
 #[derive(Clone, Default)]
 pub struct MockStore(Arc<Mutex<BTreeMap<Bytes, (u64, Bytes)>>>);
 

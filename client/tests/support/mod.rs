@@ -34,7 +34,6 @@ pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> b
     }
 }
 
-/// A certificate authority.
 pub struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
 
 impl CertificateAuthority {

@@ -1,4 +1,4 @@
-//! Requests about access: the buckets that are granted to each user, and the credentials that are revoked.
+//! Access control messages: per-user bucket grants, and credential revocations.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,22 +8,22 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one token or certificate. It is no secret.
+/// Identifies one token or certificate. The id is not secret.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(into = "String", try_from = "String")]
 pub enum CredentialId {
-    /// No credential: the node acts by itself.
+    /// No credential, for a node's internal requests.
     #[default]
     None,
     /// A token's random id, written as 16 hex digits.
     Token(u64),
-    /// A hash of a certificate's public key, written as 32 hex digits. A renewal keeps it.
+    /// A hash of a certificate's public key, written as 32 hex digits. It is unchanged by renewal.
     Certificate(u128),
 }
 
-/// A text that is not the id of a credential.
+/// The error for a string that is not a valid [`CredentialId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a token id (16 hex digits) or a certificate id (32 hex digits)")]
 pub struct BadCredentialId;
@@ -80,9 +80,9 @@ pub struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subject {
-    /// All tokens and client certificates with this name, also those that are made later.
+    /// All tokens and client certificates with this name, including those that are made later.
     User(String),
-    /// One token, or the certificates of one key.
+    /// One token, or all certificates with the same public key.
     Credential(CredentialId),
 }
 
@@ -95,7 +95,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// A request about access. It needs the role `admin`.
+/// An access control request. Requires the role `admin`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessRequest {
@@ -105,7 +105,7 @@ pub enum AccessRequest {
     Change(AccessChange),
 }
 
-/// A change of the rules of access. Repeating it is harmless.
+/// An idempotent change to the access rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AccessChange {
@@ -116,18 +116,18 @@ pub enum AccessChange {
         /// The new grant. An empty one removes the entry.
         grant: Grant,
     },
-    /// Ends an access. A revoked user also loses its grant.
+    /// Revokes a user or credential. A revoked user also loses its grant.
     Revoke {
         /// What is revoked.
         subject: Subject,
-        /// True if the sender accepts that it locks itself out.
+        /// Allows the revocation even if it locks out the caller.
         even_own: bool,
     },
-    /// Takes a revocation back.
+    /// Undoes a revocation.
     Reinstate(Subject),
 }
 
-/// The rules of access on which the members have agreed.
+/// The cluster's grants and revocations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessRules {
     /// The grants by user name.
@@ -153,16 +153,16 @@ pub struct CredentialUse {
     pub scoped: bool,
     /// When the credential expires, in Unix seconds; `None` if it never does.
     pub expires: Option<u64>,
-    /// The number of its connections.
+    /// The number of open connections that use the credential.
     pub connections: u32,
 }
 
-/// The answer to a request about access.
+/// The response to an access control request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessReply {
-    /// The rules in force on the answering node.
+    /// The responding node's current access rules.
     pub rules: AccessRules,
-    /// In a list: the credentials in use, ordered by user.
+    /// The credentials in use, ordered by user. Filled only in response to `List`.
     pub in_use: Vec<CredentialUse>,
     /// The nodes that have not confirmed the change, or have not reported their credentials.
     pub unconfirmed: Vec<String>,

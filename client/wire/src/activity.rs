@@ -1,14 +1,14 @@
-//! What clients do in a cluster: the busiest keys, and the slow requests.
+//! Reports on client traffic: the busiest keys, and slow requests.
 //!
-//! Keys and names in these reports are cut to [`REPORT_FIELD_BYTES_MAX`]. Clients choose them, so escape them
-//! wherever they are shown.
+//! Keys and names in these reports are truncated to [`REPORT_FIELD_BYTES_MAX`]. They are untrusted input, so
+//! escape them for display.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A report holds this many bytes of a key, a name or a message. `…` and a hash stand for the rest.
+/// Keys, names and messages in reports are truncated to this many bytes. `…` and a hash replace the rest.
 pub const REPORT_FIELD_BYTES_MAX: usize = 256;
-/// The most requests in a [`SlowReport`].
+/// The maximum number of requests in a [`SlowReport`].
 pub const SLOW_REQUESTS_MAX: u32 = 1_000;
 
 /// The rate of the requests for one key.
@@ -17,7 +17,7 @@ pub const SLOW_REQUESTS_MAX: u32 = 1_000;
 pub struct BusyKey {
     /// The bucket.
     pub bucket: String,
-    /// The key. The items of a collection count as their key.
+    /// The key. Requests for the items of a collection count towards the collection's key.
     pub key: Bytes,
     /// Requests per minute.
     pub per_minute: u64,
@@ -33,7 +33,7 @@ pub struct BusyName {
     pub per_minute: u64,
 }
 
-/// The most bytes that one request has read from a key, or written to it.
+/// A key, and the size of the largest single read or write of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LargeKey {
@@ -41,12 +41,12 @@ pub struct LargeKey {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
-    /// The bytes of the values, with all siblings.
+    /// The total size of the values in bytes, including all siblings.
     pub bytes: u64,
 }
 
-/// Where the load goes. Rates are estimates for the last 5 to 10 seconds. Each list begins with its highest
-/// figure.
+/// The busiest keys, buckets and users, and the largest keys, each in descending order. Rates are estimates
+/// for the last 5 to 10 seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopReport {
@@ -58,7 +58,7 @@ pub struct TopReport {
     pub users: Vec<BusyName>,
     /// The largest keys that were read or written in the last 5 to 10 minutes.
     pub largest: Vec<LargeKey>,
-    /// Names of the nodes that did not answer. Their requests are missing.
+    /// Names of the nodes that did not respond. Their requests are missing.
     pub silent: Vec<String>,
 }
 
@@ -76,18 +76,18 @@ pub struct SlowRequest {
     pub user: String,
     /// The node that has served the request.
     pub node: String,
-    /// The node that the client has asked, if that one has forwarded the request.
+    /// The node that received the request from the client, if it forwarded the request.
     pub forwarded_by: Option<String>,
     /// When the request ended, in Unix milliseconds by the node's clock.
     pub ended_ms: u64,
-    /// How long it took, in microseconds.
+    /// The request's latency in microseconds.
     pub micros: u64,
-    /// Who has left it without an answer for a quarter of that time or more, the longest wait first: names
-    /// of other nodes, and `disk of NODE`.
+    /// The nodes and disks (as `disk of NODE`) that the request waited on for at least a quarter of its
+    /// latency, longest wait first.
     pub waited_for: Vec<String>,
-    /// The code of its error, or `cancelled`.
+    /// The error code if the request failed, or `cancelled`.
     pub error: Option<String>,
-    /// The message of its error, if the cluster is at fault.
+    /// The error message, if the cluster is at fault.
     pub message: Option<String>,
 }
 
@@ -97,6 +97,6 @@ pub struct SlowRequest {
 pub struct SlowReport {
     /// The requests, the slowest first.
     pub requests: Vec<SlowRequest>,
-    /// Names of the nodes that did not answer. Their requests are missing.
+    /// Names of the nodes that did not respond. Their requests are missing.
     pub silent: Vec<String>,
 }

@@ -37,7 +37,7 @@ string_enum! {
         /// Strings, ordered by their UTF-8 bytes.
         #[default]
         Text = "text",
-        /// Numbers, ordered by size.
+        /// Numbers, in numeric order.
         Number = "number",
     }
 }
@@ -91,7 +91,7 @@ pub enum BucketChange {
     CreateIndex(IndexInfo),
     /// Drops the index of this name.
     DropIndex(String),
-    /// Takes a step of a bulk load, or changes the kept contents.
+    /// Performs a step of a bulk load, or restores or deletes an earlier bucket generation.
     #[serde(rename = "load")]
     BulkLoad(BulkLoadChange),
 }
@@ -104,7 +104,7 @@ impl BucketChange {
         BucketRequest::Change { name, change: self }
     }
 
-    /// Returns the word for this change on the command line.
+    /// Returns the name of the CLI subcommand that makes this change.
     #[must_use]
     pub const fn cli_command(&self) -> &'static str {
         match self {
@@ -136,7 +136,7 @@ pub struct BucketOptions {
     pub r: Option<u8>,
     /// The number of replicas that must have a write on disk before it is acknowledged.
     pub w: Option<u8>,
-    /// How many of the `r` answers to a read must come from primaries rather than fallbacks.
+    /// How many of the `r` responses to a read must come from primaries rather than fallbacks.
     pub pr: Option<u8>,
     /// How many of the `w` acknowledgements of a write must come from primaries rather than fallbacks.
     pub pw: Option<u8>,
@@ -156,7 +156,7 @@ pub struct BucketOptions {
     pub value_bytes_max: Option<u32>,
     /// Number of siblings at which a key causes a warning event.
     pub siblings_warn: Option<u32>,
-    /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
+    /// Number of siblings at which nodes reject blind writes (writes without a context) to a key.
     pub siblings_max: Option<u32>,
     /// In a strong (linearizable) bucket: all later writes get a version number above this one. It
     /// never falls.
@@ -167,16 +167,16 @@ pub struct BucketOptions {
 /// The placement of a bucket, in the ring that serves reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketPlacement {
-    /// The id by which the ring knows it.
+    /// The placement's id in the ring.
     pub id: Placement,
-    /// Its name and counts. The name is empty if the bucket has only an n.
+    /// The placement's name and replica counts. The name is empty for a plain replication factor.
     pub rule: PlacementRule,
 }
 
-/// A bound of all versions of strong keys in a cluster. A backup keeps it, and a restore goes above it.
+/// An upper bound on the versions of all strong keys. Backups store it, so that restored versions exceed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionBound {
-    /// Tells the cluster from all others, also from one with the same certificates.
+    /// Distinguishes this cluster from all others, even from one with the same certificates.
     pub incarnation: u64,
     /// Until the next epoch, every version is below the Unix time in microseconds plus this number.
     pub lead: u64,
@@ -188,9 +188,9 @@ pub struct VersionBound {
 pub struct BucketInfo {
     /// Name of the bucket.
     pub name: String,
-    /// The number of replicas among which quorums count: those of the largest site, or all of a strong key.
+    /// The N of quorums: the replica count of the largest site, or of all sites in a strong bucket.
     pub n: u8,
-    /// Where the replicas are. Absent if the bucket has had only an n since its creation.
+    /// The replica counts per site. Absent if the bucket still has its original plain replication factor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub placed: Option<BucketPlacement>,
@@ -198,7 +198,7 @@ pub struct BucketInfo {
     pub r: u8,
     /// The number of replicas that must have a write on disk before it is acknowledged.
     pub w: u8,
-    /// How many of the `r` answers to a read must come from primaries rather than fallbacks.
+    /// How many of the `r` responses to a read must come from primaries rather than fallbacks.
     pub pr: u8,
     /// How many of the `w` acknowledgements of a write must come from primaries rather than fallbacks.
     pub pw: u8,
@@ -215,7 +215,7 @@ pub struct BucketInfo {
     /// For how many milliseconds the feed keeps its log; zero if the bucket has no feed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub feed_ms: u64,
-    /// How often the feed was turned on, or the contents were replaced. Each time voids all cursors.
+    /// How many times the feed was enabled or the bucket generation replaced. Either invalidates all cursors.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub feed_starts: u32,
     /// Default time to live in milliseconds; zero means forever.
@@ -224,20 +224,20 @@ pub struct BucketInfo {
     pub value_bytes_max: u32,
     /// Number of siblings at which a key causes a warning event.
     pub siblings_warn: u32,
-    /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
+    /// Number of siblings at which nodes reject blind writes (writes without a context) to a key.
     pub siblings_max: u32,
     /// In a strong (linearizable) bucket: all writes get a version number above this one. It rises
     /// wherever earlier versions may be lost: at a restore, after a drop, and when a node loses its data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
-    /// The open bulk load and the kept contents, if there are any.
+    /// The bulk load in progress and the retained earlier generations, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loads: Option<Box<BulkLoads>>,
-    /// The bound of the cluster's versions; set only in the answer to `Show`.
+    /// An upper bound on the versions of all strong keys; set only in the response to `Show`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub version_bound: Option<VersionBound>,
-    /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and
+    /// The id of the bucket; set only in the response to `Show`. A bucket that is dropped and
     /// created again, or swapped, gets another id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
@@ -250,13 +250,14 @@ impl BucketInfo {
         self.loads.as_ref()?.open.as_ref()
     }
 
-    /// Returns the contents that the bucket has served before, the latest first.
+    /// Returns the bucket's retained earlier generations, newest first.
     #[must_use]
     pub fn kept(&self) -> &[KeptContents] {
         self.loads.as_ref().map_or(&[], |loads| &loads.kept)
     }
 
-    /// Returns the answer to `Show` with the name of its contents, under which they can be read after a swap.
+    /// Returns a copy named after its generation (`BUCKET@ID`), which stays readable after a swap. Needs
+    /// `id`.
     #[must_use]
     pub fn pinned(&self) -> Self {
         let id = self
@@ -269,7 +270,7 @@ impl BucketInfo {
         }
     }
 
-    /// Returns the id by which a ring finds the owners of the bucket's keys.
+    /// Returns the placement id, which the ring needs to look up the owners of the bucket's keys.
     #[must_use]
     pub fn placement(&self) -> Placement {
         self.placed

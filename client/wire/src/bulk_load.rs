@@ -1,50 +1,50 @@
-//! Bulk loads: a bucket gets new contents out of sight, and they replace the old ones in one step.
+//! Bulk loads, which fill a new generation of a bucket's data and then swap it in atomically.
 
 use serde::{Deserialize, Serialize};
 
-/// Returns the name of a bucket's contents with this id. Requests take it in place of the bucket's name.
+/// Returns the name `BUCKET@ID` of a bucket generation. Requests accept it in place of a bucket name.
 #[must_use]
 pub fn generation_name(bucket: &str, id: u64) -> String {
     format!("{bucket}@{id:x}")
 }
 
-/// Returns the bucket and the id in the name of contents. `None` for any other name.
+/// Splits a generation name `BUCKET@ID` into its parts. Returns `None` for any other name.
 #[must_use]
 pub fn split_generation_name(name: &str) -> Option<(&str, u64)> {
     let (bucket, id) = name.split_once('@').filter(|(_, id)| id.len() <= 16)?;
     Some((bucket, u64::from_str_radix(id, 16).ok()?))
 }
 
-/// A step of a bulk load, or a change of the contents that a bucket keeps.
+/// A step of a bulk load, or an operation on an earlier bucket generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BulkLoadChange {
-    /// Begins a load, and stops the writes of clients. The owner of an open load loses it.
+    /// Starts a bulk load, and blocks client writes. Takes over from any bulk load in progress.
     Begin {
-        /// Identifies the data, in at most 64 bytes. An open load of the same source keeps its contents.
+        /// Identifies the input, in at most 64 bytes. An open bulk load with the same source is resumed.
         source: String,
-        /// The cluster cancels the load after this many milliseconds without a renewal; at most a day.
+        /// The bulk load is cancelled after this many milliseconds without a renewal; at most one day.
         lease_ms: u32,
     },
-    /// Renews the lease of the load with this ticket.
+    /// Renews the lease of the bulk load with this ticket.
     Renew(u64),
-    /// Lets the bucket serve the contents of the load with this ticket. Repeating it is harmless.
+    /// Starts serving the generation that the bulk load with this ticket has filled. Idempotent.
     Swap(u64),
-    /// Ends the load with this ticket, and deletes its contents.
+    /// Cancels the bulk load with this ticket, and deletes its data.
     Cancel(u64),
-    /// Lets the bucket serve the kept contents of this name, or else those from before the last swap.
+    /// Reverts to the named generation, by default the one from before the last swap.
     Rollback(Option<String>),
-    /// Deletes the kept contents of this name.
+    /// Deletes the named earlier generation.
     Free(String),
 }
 
-/// The contents that a bucket has besides those that it serves.
+/// The generations of a bucket's data other than the one being served.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BulkLoads {
-    /// The load in progress. While there is one, the bucket refuses writes.
+    /// The bulk load in progress, during which the bucket rejects writes.
     pub open: Option<BulkLoad>,
-    /// The contents that the bucket has served before, the latest first.
+    /// The retained earlier generations, newest first.
     pub kept: Vec<KeptContents>,
 }
 
@@ -52,29 +52,29 @@ pub struct BulkLoads {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BulkLoad {
-    /// The name under which the new contents are written.
+    /// The name (`BUCKET@ID`) of the generation being filled.
     pub contents: String,
-    /// Identifies the data.
+    /// Identifies the input data, so that an interrupted bulk load can be resumed.
     pub source: String,
-    /// Identifies the owner: whoever has begun or resumed the load last.
+    /// Identifies the client that last started or resumed the bulk load.
     pub ticket: u64,
-    /// The cluster cancels the load after this many milliseconds without a renewal.
+    /// The bulk load is cancelled after this many milliseconds without a renewal.
     pub lease_ms: u32,
-    /// How often the owner has renewed the lease.
+    /// The number of times that the lease has been renewed.
     pub renewals: u64,
-    /// True if every node has confirmed at the beginning that it refuses writes.
+    /// True if every node confirmed, when the bulk load began, that it rejects writes to the bucket.
     pub confirmed: bool,
 }
 
-/// Contents that a bucket has served before.
+/// An earlier generation of a bucket's data, retained for rollback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KeptContents {
-    /// The name under which they can be read.
+    /// The name (`BUCKET@ID`) under which the generation can be read.
     pub contents: String,
-    /// True if a rollback goes back to these.
+    /// True if this generation is the default target of a rollback.
     pub previous: bool,
-    /// True if a node that had not heard of the load or rollback may have acknowledged writes to them. No
-    /// swap deletes such contents.
+    /// True if a node that missed the bulk load or rollback may have acknowledged writes to this generation.
+    /// Later swaps do not delete such a generation.
     pub may_have_late_writes: bool,
 }

@@ -1,9 +1,9 @@
-//! Encodes and decodes the bodies of requests and answers.
+//! Encodes and decodes the bodies of requests and responses.
 //!
-//! Bodies are `MessagePack` maps with named fields, decoded by `rmp-serde`. A missing optional field
-//! gets its default. An unknown field is refused in a request, and skipped in an answer. Bytes after
-//! the body, unknown kinds, and nesting deeper than [`DEPTH_MAX`] are refused. No memory is reserved
-//! for items that a body only announces.
+//! Bodies are `MessagePack` maps with named fields, decoded by `rmp-serde`. A missing optional field gets its
+//! default. An unknown field is rejected in a request, and ignored in a response. Trailing bytes, unknown
+//! kinds, and nesting deeper than [`DEPTH_MAX`] are rejected. Declared lengths are validated before any
+//! memory is allocated.
 
 use bytes::BytesMut;
 use rmp_serde::decode::{Error as BodyError, ReadRefReader};
@@ -177,7 +177,7 @@ impl Request {
 }
 
 impl Response {
-    /// The kind of this answer in the frame header.
+    /// The kind of this response in the frame header.
     #[must_use]
     pub const fn kind(&self) -> u16 {
         match self {
@@ -201,7 +201,7 @@ impl Response {
         }
     }
 
-    /// Appends this answer to `out` as one frame.
+    /// Appends this response to `out` as one frame.
     pub fn append_to(&self, out: &mut BytesMut, id: u64) -> Result<(), EncodeError> {
         let kind = self.kind();
         match self {
@@ -225,7 +225,7 @@ impl Response {
         }
     }
 
-    /// Decodes the body of an answer.
+    /// Decodes the body of a response.
     pub fn decode(kind: u16, body: &[u8]) -> Result<Self, DecodeError> {
         Ok(match kind {
             kind::GET_REPLY => Self::Got(decode_body(body)?),

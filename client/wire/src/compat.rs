@@ -10,7 +10,7 @@ use crate::{
 
 const NOT_APPLIED: &str = "; nothing was applied";
 
-/// The first match counts.
+/// Maps phrases in the error messages of release 0.4.0 to causes. The first match wins.
 const CAUSES: [(&str, Cause); 10] = [
     ("cancelled by its client", Cause::Cancelled),
     ("ask for fewer with a lower r", Cause::ReadQuorum),

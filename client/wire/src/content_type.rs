@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize, Serializer};
 
 /// The media type of a value, such as `image/png`: 1 to 255 characters of visible ASCII, with spaces only
 /// between them. So it is always valid as an HTTP header.
-// A thin pointer: a version without a type pays eight bytes of memory.
+// Unlike `Arc<str>`, `Arc<String>` is a thin pointer, so an absent type costs only eight bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ContentType(Arc<String>);
 
-/// The text is no [`ContentType`].
+/// The error for a string that is not a valid [`ContentType`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a content type must be 1 to 255 printable ASCII characters, without leading or trailing \

@@ -1,14 +1,14 @@
 //! Decides from a series of repair reports when all earlier writes are on all their replicas.
 //!
-//! Under load, the Merkle roots of all pairs are never equal at the same moment. So the wait first lets the
-//! hints be delivered, and then goes through *rounds*. A round ends when each pair is equal, or has agreed in
-//! a comparison that began during the round. Each replica then has what its partners had before the round.
+//! Under load, the Merkle roots of all replica pairs are never equal at the same moment. The algorithm
+//! therefore waits for hint delivery, and then runs *rounds*. A round ends when every pair is equal, or has
+//! agreed in a comparison that began during the round. Each replica then has its peers' earlier writes.
 
 use std::time::Duration;
 
 use crate::maintenance::{PairStatus, RepairReport};
 
-/// A replica has only some partners in another site. They pass its writes on in the second round.
+/// A replica syncs with only some replicas in another site, so its writes need two rounds to reach all.
 const ROUNDS: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ struct RepairRound {
     epoch: u64,
 }
 
-/// One wait for the writes that were acknowledged before its first request.
+/// Tracks whether all writes acknowledged before the first repair report have reached all their replicas.
 #[derive(Debug, Default)]
 pub struct ConvergenceWait {
     round: Option<RepairRound>,
@@ -27,14 +27,14 @@ pub struct ConvergenceWait {
 }
 
 impl ConvergenceWait {
-    /// True if the next request should start a repair. Else a round waits for the periodic comparisons.
+    /// True if the next request should start a repair, to avoid waiting for periodic anti-entropy.
     #[must_use]
     pub const fn needs_repair(&self) -> bool {
         self.needs_repair
     }
 
-    /// Takes the next report, and returns true if the wait is over. `sent` and `received` are the times of
-    /// the request and of its answer, on one monotonic clock. Pause before the next request.
+    /// Processes the next report, and returns true once the replicas have converged. `sent` and `received`
+    /// are the monotonic times of the request and its response. Pause before the next request.
     pub fn has_converged(
         &mut self,
         report: &RepairReport,
@@ -48,7 +48,7 @@ impl ConvergenceWait {
             return report.converged;
         }
         let mut number = 1;
-        // Another ring has other pairs, so the rounds begin again.
+        // Restart the rounds if the epoch has changed, because a new ring has different replica pairs.
         if let Some(round) = self.round.filter(|round| round.epoch == report.epoch) {
             let age = sent.saturating_sub(round.began);
             let is_recent = |ms_ago| Duration::from_millis(ms_ago) < age;
@@ -58,7 +58,7 @@ impl ConvergenceWait {
                 return false;
             }
             if round.number == ROUNDS {
-                // Only writes explain roots that still differ.
+                // Merkle roots that still differ are acceptable only if new writes are arriving.
                 return is_written_to;
             }
             number += round.number;
@@ -77,8 +77,8 @@ impl ConvergenceWait {
 mod tests {
     use super::*;
 
-    /// Returns the second at which a wait ends. It gets a report each second, in which one pair differs, and
-    /// has just agreed, unless `change` says otherwise.
+    /// Returns the second at which convergence is detected, given one report per second. Unless `change`
+    /// modifies it, each report has one replica pair that differs now but agreed 500 ms ago.
     fn converges_at(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
         let mut wait = ConvergenceWait::default();
         (0..20).find(|second| {

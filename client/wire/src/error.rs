@@ -19,7 +19,7 @@ string_enum! {
         UnknownIndex = "unknown_index",
         /// Too few nodes have built the index yet.
         IndexBuilding = "index_building",
-        /// The context is forged or damaged, or belongs to another key or cluster.
+        /// The context is forged or corrupt, or belongs to another key or cluster.
         BadContext = "bad_context",
         /// No such key.
         NotFound = "not_found",
@@ -33,9 +33,9 @@ string_enum! {
         Stale = "stale",
         /// A precondition failed.
         Conflict = "conflict",
-        /// A write without a causal context was refused, because the key has too many siblings.
+        /// A write without a causal context was rejected, because the key has too many siblings.
         TooManySiblings = "too_many_siblings",
-        /// A counter has its maximum of shards or duplicates, until it is folded; nothing was applied.
+        /// A counter has too many shards or duplicates, and must be compacted first; nothing was applied.
         CounterFull = "counter_full",
         /// The consumer of a feed may have missed changes. It must discard its cursor, and begin again.
         Resync = "resync",
@@ -79,15 +79,15 @@ impl ErrorCode {
     }
 }
 
-/// The body of an error answer.
+/// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct ErrorBody {
     /// What went wrong.
     pub code: ErrorCode,
-    /// Text for people: what happened, to which node and key, and what to do next. HTTP, the
-    /// libraries and the CLI all show it unchanged, so it names parameters by field name (`r`). It
-    /// mentions a CLI flag only as part of a complete command for operators. Programs must not interpret it.
+    /// A human-readable description: what happened, to which node and key, and what to do next. HTTP, the
+    /// libraries and the CLI all show it unchanged, so it names parameters by field name (`r`), and mentions
+    /// CLI flags only within complete commands. Programs must not parse it.
     pub message: String,
     /// The limit that caused the error. Always set when `code` is `overloaded`.
     #[serde(default)]
@@ -95,8 +95,8 @@ pub struct ErrorBody {
     /// Names of the nodes known to have the write, when `code` is `unknown_outcome`.
     #[serde(default)]
     pub stored_on: Vec<String>,
-    /// True if the refusal holds for every attempt of the write: none was applied, and none will be. Only
-    /// strong keys can say so.
+    /// True if no attempt of this write was applied or ever will be, including earlier attempts. Only strong
+    /// buckets can guarantee this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub definite: bool,
     /// Why the request failed, where `code` and `limit` are not specific enough.
@@ -139,7 +139,7 @@ impl ErrorBody {
         self.with_outcome("; nothing was applied")
     }
 
-    /// Appends the outcome, which begins with its punctuation, to the message but not to the problem.
+    /// Appends `outcome` to `message`, but not to `problem`. It must start with a separator such as `; `.
     #[must_use]
     pub fn with_outcome(mut self, outcome: &str) -> Self {
         self.append(outcome);

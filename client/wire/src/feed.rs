@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 
 use super::query::QueryItem;
 
-/// A page of a feed waits for at most this many milliseconds. A waiter checks its replicas this often.
+/// The longest wait of a feed request, and the interval at which long polls recheck replicas, in ms.
 pub const WAIT_MS_MAX: u32 = 5_000;
-/// A request for a page of the feed brings at most this many digests.
+/// The maximum length of [`FeedRequest::digests`].
 pub const DIGESTS_MAX: usize = 2_000;
 
-/// One of several equal ranges of tokens, by which consumers share a feed.
+/// One of several equal token ranges, which let consumers read a feed in parallel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FeedPart {
-    /// Which part, from 1.
+    /// The number of this part, from 1 to `of`.
     pub number: u32,
     /// How many parts there are.
     pub of: u32,
@@ -53,40 +53,40 @@ impl std::str::FromStr for FeedPart {
 pub struct FeedRequest {
     /// Name of the bucket.
     pub bucket: String,
-    /// The cursor of the last page that the consumer has applied. Empty to begin.
+    /// The cursor of the last page that the consumer has applied. Empty for the first request.
     pub cursor: Bytes,
-    /// Without a cursor: true to leave out the snapshot.
+    /// Skips the initial snapshot. Ignored when resuming from a cursor.
     pub from_now: bool,
     /// Narrows the feed, and its cursors, to this part.
     pub part: Option<FeedPart>,
-    /// The digests of the last pages that the consumer has applied. These states are not read again.
+    /// The [`FeedReply::digests`] of recently applied pages, so that the node can skip duplicate changes.
     pub digests: Vec<u64>,
     /// The maximum number of changes, 1 to 1,000.
     pub limit: u32,
-    /// How long to wait if nothing has changed, in milliseconds. The node may answer earlier.
+    /// How long to wait if nothing has changed, in milliseconds. The node may respond earlier.
     pub wait_ms: u32,
-    /// Milliseconds left until the request's deadline, the waiting included.
+    /// Milliseconds left until the request's deadline, including `wait_ms`.
     pub timeout_ms: u32,
 }
 
 /// One page of a feed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedReply {
-    /// Keys or items, each with its present state. One without siblings is deleted.
+    /// The current state of each changed key or item. An entry without siblings is a deletion.
     pub changes: Vec<QueryItem>,
-    /// Names the states in `changes`, for the next requests.
+    /// Hashes of the states in `changes`, to pass back in [`FeedRequest::digests`].
     pub digests: Vec<u64>,
     /// The cursor of the next page. It works on any node.
     pub cursor: Bytes,
-    /// True for the one page with which every key of the bucket has been handed out.
+    /// True if this page completes the initial snapshot of the bucket.
     pub snapshot_ends: bool,
-    /// True if no write is missing that a majority of its replicas had acknowledged before the request.
+    /// True if the feed has caught up with all writes that a majority acknowledged before the request.
     pub current: bool,
     /// The members whose logs could not be read.
     #[serde(rename = "silent")]
     pub unresponsive: Vec<String>,
-    /// True if the node cannot read some key from a majority of its replicas, so that the feed cannot become
-    /// current there. Ask another node for the next page.
+    /// True if the feed cannot catch up on this node, because the node cannot read some key from a majority
+    /// of its replicas. Request the next page from another node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stalled: bool,
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 /// Size of a header in bytes.
 pub const HEADER_BYTES: usize = 16;
-/// The version of the frame header's layout. Headers with another version are refused.
+/// The version of the frame header's layout. Headers with another version are rejected.
 pub const VERSION: u8 = 1;
 /// Largest value that any bucket may allow.
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
@@ -61,7 +61,7 @@ pub mod kind {
     pub const RING_CHANGE: u16 = 31;
     /// [`Request::Access`](crate::Request::Access).
     pub const ACCESS: u16 = 33;
-    /// Cancels the request whose id is in the frame header. The node sends no answer.
+    /// Cancels the request whose id is in the frame header. The node sends no response.
     pub const CANCEL: u16 = 41;
     /// [`Response::Got`](crate::Response::Got).
     pub const GET_REPLY: u16 = 101;
@@ -116,7 +116,7 @@ pub struct Header {
     pub kind: u16,
     /// No flags are defined yet. Written as zero, ignored when read.
     pub flags: u8,
-    /// The request id, which the answer repeats; zero if no answer is expected.
+    /// The request id, which the response repeats; zero if no response is expected.
     pub id: u64,
 }
 
@@ -159,7 +159,7 @@ pub struct Frame {
     pub kind: u16,
     /// No flags are defined yet.
     pub flags: u8,
-    /// The request id, which the answer repeats.
+    /// The request id, which the response repeats.
     pub id: u64,
     /// The message, encoded as `MessagePack`.
     pub body: Bytes,
@@ -215,8 +215,8 @@ pub fn append<T: Serialize + ?Sized>(
     })
 }
 
-/// Like [`append`], for a body that is a list. The items for which `is_positional` holds go without the names
-/// of their fields, which is faster.
+/// Like [`append`], for a body that is a list. Items that satisfy `is_positional` are encoded without field
+/// names, which is faster.
 pub fn append_list<T: Serialize>(
     out: &mut BytesMut,
     kind: u16,
@@ -227,7 +227,7 @@ pub fn append_list<T: Serialize>(
     truncate_on_error(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
         out.put_u8(ARRAY_32);
-        // A longer list exceeds the size of a frame.
+        // Saturating is safe: a list that long fails the frame size check below.
         out.put_u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
         for item in items {
             if is_positional(item) {
@@ -240,8 +240,8 @@ pub fn append_list<T: Serialize>(
     })
 }
 
-/// Appends a body to its buffer. After a large value it leaves room for the remaining fields, which would
-/// otherwise double the buffer, and copy the value again.
+/// Appends a frame body to a buffer. It reserves spare capacity after a large value, because the remaining
+/// fields would otherwise reallocate the buffer and copy the value again.
 struct BodyWriter<'a>(&'a mut BytesMut);
 
 impl io::Write for BodyWriter<'_> {
@@ -341,7 +341,7 @@ impl Default for FrameReader {
 }
 
 impl FrameReader {
-    /// A reader for a stream from a node, with answers or messages between nodes.
+    /// A reader for a stream from a node, with responses or messages between nodes.
     #[must_use]
     pub fn new() -> Self {
         Self::with_body_max(RESPONSE_BYTES_MAX)
@@ -366,7 +366,7 @@ impl FrameReader {
         }
     }
 
-    /// Raises the body size limit to that for answers, once the stream is known to come from a node.
+    /// Raises the body size limit to that for responses, once the stream is known to come from a node.
     pub const fn allow_responses(&mut self) {
         self.body_max = RESPONSE_BYTES_MAX;
     }
@@ -398,7 +398,7 @@ impl FrameReader {
         self.header.map(|header| header.length as usize)
     }
 
-    /// Discards the frame whose body is arriving, and returns its id. The rest of it takes no memory.
+    /// Discards the partially received frame, and returns its id. Its remaining bytes are not buffered.
     pub fn skip_frame(&mut self) -> Option<u64> {
         let header = self.header.take()?;
         self.header_filled = 0;

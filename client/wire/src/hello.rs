@@ -35,22 +35,22 @@ pub struct Hello {
     pub peer: Option<PeerHello>,
 }
 
-/// What a node tells a peer, so that cloned and replaced machines are detected before they exchange messages.
+/// The identity that a node sends to a peer in the handshake, to detect cloned and replaced machines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
     /// A random number that the dialling process has chosen at its start.
     pub process: u64,
     /// The address that the dialling node advertises.
     pub address: String,
-    /// The data directory that the dialling node's configuration names for the *accepting* node. `None`
-    /// unless both are voting members in that configuration.
+    /// The data directory id that the dialling node expects the *accepting* node to have. `None` unless both
+    /// are voting members in the dialling node's configuration.
     pub expected_directory: Option<NodeUuid>,
     /// The data directory and boot counter by which gossip identifies the dialling process.
     #[serde(rename = "life")]
     pub process_identity: (NodeUuid, u64),
 }
 
-/// The accepting side's answer to a hello. That side may instead send an error and close the connection.
+/// The accepting side's response to a hello. That side may instead send an error and close the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
     /// The protocol version that both sides will use on this connection.

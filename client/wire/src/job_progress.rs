@@ -1,15 +1,15 @@
-//! The progress of a node's long jobs.
+//! The progress of a node's long-running background jobs.
 
 use serde::{Deserialize, Serialize};
 
 use super::string_enum::string_enum;
 
 string_enum! {
-    /// A long job that concerns all buckets of a node.
+    /// A long-running job that covers all buckets of a node.
     pub enum JobKind {
         /// The node fetches its data again, after it has lost its directory.
         Rebuild = "rebuild",
-        /// The node fetches the records of a damaged block again.
+        /// The node fetches the records of a corrupt block again.
         Refill = "refill",
         /// The node fetches the data that a ring change moves to it.
         Transfer = "transfer",
@@ -24,13 +24,13 @@ string_enum! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeJob {
-    /// What the node does.
+    /// The type of the job.
     pub kind: JobKind,
-    /// How far it has come.
+    /// The progress of the job.
     pub progress: JobProgress,
 }
 
-/// How far a rebuild, a ring change, an index build or a scrub has come on one node.
+/// The progress of a rebuild, ring change, index build or scrub on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct JobProgress {
@@ -38,7 +38,7 @@ pub struct JobProgress {
     pub bytes: u64,
     /// The part of the job that is done, in millionths.
     pub millionths: u32,
-    /// The recent rate.
+    /// The job's recent throughput.
     pub bytes_per_second: u64,
     /// The time left at the recent rate. Unknown while the job does not advance.
     pub seconds_left: Option<u64>,

@@ -1,16 +1,16 @@
-//! The resource limits that a node or client library names when it refuses a request.
+//! The resource limits that a node or client library names when it rejects a request.
 
 use super::string_enum::string_enum;
 
 string_enum! {
-    /// The limit or temporary condition that caused a request to be refused.
+    /// The limit or temporary condition that caused a request to be rejected.
     #[non_exhaustive]
     pub enum Limit {
         /// The node has its maximum of requests in progress.
         RequestsInFlight = "requests_in_flight",
         /// The values of the requests in progress on the node have reached their limit in bytes.
         RequestBytesInFlight = "request_bytes_in_flight",
-        /// The answers that clients have not received yet have reached their limit in bytes.
+        /// The responses that clients have not received yet have reached their limit in bytes.
         AnswerBytes = "answer_bytes",
         /// Too many bytes wait to be written to the disk.
         StoreQueueBytes = "store_queue_bytes",
@@ -24,7 +24,7 @@ string_enum! {
         HintBytes = "hint_bytes",
         /// The node has just started, and is still indexing its stored hints.
         HintIndex = "hint_index",
-        /// The node is answering its maximum of tombstone GC requests.
+        /// The node has its maximum of tombstone GC requests in progress.
         GcTasks = "gc_tasks",
         /// Too many Merkle tree comparisons wait for this node.
         TreeAnswers = "tree_answers",
@@ -34,10 +34,10 @@ string_enum! {
         Members = "members",
         /// The node is stopping, or an operator is draining it. The client can use another node.
         Draining = "draining",
-        /// Requests that wait for a change, or for a page of a feed, on one node.
+        /// The node has its maximum of waiting long polls and feed requests.
         Waiters = "waiters",
-        /// The node's data directory is outdated, and the node is setting its records aside
-        /// (quarantine), because they might bring deleted keys back.
+        /// The node is quarantining the records of an outdated data directory, which might resurrect deleted
+        /// keys.
         Quarantining = "quarantining",
         /// The node has restarted, and may not acknowledge writes until enough members have recorded
         /// the restart.
@@ -45,7 +45,7 @@ string_enum! {
         /// The key's bucket was dropped.
         BucketDropped = "bucket_dropped",
         /// The sending node read this record before a round of tombstone garbage collection, so the
-        /// record might bring deleted data back. The sender must read it again from its store.
+        /// record might resurrect deleted data. The sender must read it again from its store.
         GcEpoch = "gc_epoch",
         /// The node has used up the numbers that make its dots (version ids) unique, and must reserve
         /// more on disk.
@@ -59,7 +59,7 @@ string_enum! {
         StampLease = "stamp_lease",
         /// The key no longer remembers this operation id, so a retry cannot learn the outcome.
         RememberedOperations = "remembered_operations",
-        /// The date of the write is ahead of the cluster's time.
+        /// The write's issue time is ahead of the cluster's time.
         FutureDate = "future_date",
         /// A joining node has not reported that it holds no data, so the ring plan cannot be committed yet.
         NotEmpty = "not_empty",
@@ -71,7 +71,7 @@ string_enum! {
         HttpEventStreams = "http_event_streams",
         /// An HTTP batch has too many operations.
         BatchOperations = "batch_operations",
-        /// The answer to an HTTP batch would be too large.
+        /// The response to an HTTP batch would be too large.
         BatchAnswerBytes = "batch_answer_bytes",
         /// The node has its maximum of Redis connections.
         RedisConnections = "redis_connections",
@@ -79,13 +79,13 @@ string_enum! {
         RedisSubscriptions = "redis_subscriptions",
         /// A Redis subscriber has left too many published messages unread, and was disconnected.
         RedisBacklog = "redis_backlog",
-        /// Redis clients have sent more than the node can keep, without reading their replies.
+        /// Redis clients have pipelined more than the node can buffer, without reading their replies.
         RedisPipeline = "redis_pipeline",
         /// The client library's unfinished operations have reached their memory limit.
         ClientOperations = "client_operations",
         /// Too many bytes wait in the client library to be sent to one node.
         LaneBytes = "lane_bytes",
-        /// Too many requests of the client library wait for the answers of one node.
+        /// The client library has too many outstanding requests on its connection to one node.
         LaneRequests = "lane_requests",
         /// A client session has seen more contexts of a key than one get request may carry.
         SessionContexts = "session_contexts",

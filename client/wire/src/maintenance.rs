@@ -12,7 +12,7 @@ use super::{
     version::Version,
 };
 
-/// A maintenance request. Its answer is the variant of [`MaintenanceReply`] with the same name.
+/// A maintenance request. Its response is the variant of [`MaintenanceReply`] with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MaintenanceRequest {
@@ -28,7 +28,7 @@ pub enum MaintenanceRequest {
         /// Also starts a new scrub on every node.
         start: bool,
     },
-    /// Reports the progress of each node's compaction, which gives disk space back.
+    /// Reports the progress of each node's compaction, which reclaims disk space.
     Compact {
         /// Also starts a new compaction on every node.
         start: bool,
@@ -55,12 +55,12 @@ pub enum MaintenanceRequest {
         /// The ids of the records, from a [`QuarantinePage`].
         ids: Vec<Bytes>,
     },
-    /// Reports the least share of a busy node's time that rebuilds, ring changes and hints get.
+    /// Reports the minimum percentage of a busy node's time for rebuilds, ring changes and hint delivery.
     TransferShare {
-        /// First sets it for the whole cluster: 1 to 100.
+        /// If present, sets the percentage for the whole cluster first: 1 to 100.
         percent: Option<u8>,
     },
-    /// Makes a node refuse clients, or serve them again.
+    /// Makes a node reject clients, or serve them again.
     Drain {
         /// The name of the node.
         node: String,
@@ -71,7 +71,7 @@ pub enum MaintenanceRequest {
     Top,
     /// Reports slow and failed requests.
     Slow {
-        /// The most requests to report: 1 to 1,000.
+        /// The maximum number of requests to report: 1 to 1,000.
         limit: u32,
     },
     /// Completes a rolling upgrade: raises the cluster version to the newest one of the node's release.
@@ -80,12 +80,12 @@ pub enum MaintenanceRequest {
     AcceptLoss {
         /// The name of the node.
         node: String,
-        /// First accepts the loss in these ranges, which come from a [`LossReport`].
+        /// Ranges from an earlier [`LossReport`] whose loss the operator accepts. Applied before reporting.
         ranges: Vec<LostRange>,
     },
 }
 
-/// The answer to the variant of [`MaintenanceRequest`] with the same name.
+/// The response to the variant of [`MaintenanceRequest`] with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MaintenanceReply {
@@ -103,15 +103,15 @@ pub enum MaintenanceReply {
     Quarantine(QuarantinePage),
     /// The number of records deleted from the quarantine.
     Discard(u64),
-    /// The share in percent.
+    /// The percentage of a busy node's time that is reserved for data transfers.
     TransferShare(u8),
     /// The node has started or ended draining.
     Drain,
-    /// Where the load of all nodes goes.
+    /// The busiest keys, buckets and users, and the largest keys.
     Top(Box<TopReport>),
     /// Slow and failed requests of all nodes.
     Slow(SlowReport),
-    /// The cluster version that is now in force.
+    /// The cluster version after finalizing.
     Finalize(ClusterVersion),
     /// The lost ranges of one node.
     AcceptLoss(LossReport),
@@ -149,7 +149,7 @@ pub struct PairStatus {
     pub node: String,
     /// Name of the other node.
     pub peer: String,
-    /// The number of all replicas of the buckets that this comparison covers.
+    /// The total replication factor of the buckets that this comparison covers.
     pub n: u8,
     /// True if the Merkle trees of the two replicas are equal now.
     pub equal: bool,
@@ -191,21 +191,21 @@ pub struct HintStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepairReport {
-    /// True if every member answered, no hints are left and all trees are equal.
+    /// True if every member responded, no hints are left and all trees are equal.
     pub converged: bool,
     /// Human-readable reasons why the replicas have not converged.
     pub reasons: Vec<String>,
-    /// Names of the members that did not answer.
+    /// Names of the members that did not respond.
     pub silent: Vec<String>,
     /// Number of hints on all nodes.
     pub hints: u64,
     /// The anti-entropy state of each pair of replicas; every pair appears once.
     pub pairs: Vec<PairStatus>,
-    /// True if every member answered, has read its store, and holds no hints. Only pairs may still differ.
+    /// True if every member responded, has scanned its store and holds no hints. Replicas may still differ.
     pub settled: bool,
     /// The epoch of the configuration that the pairs belong to.
     pub epoch: u64,
-    /// A hash of all Merkle roots. It changes when a replica does.
+    /// A hash of all Merkle roots, which changes whenever any replica's data changes.
     pub digest: u64,
 }
 
@@ -217,7 +217,7 @@ pub struct HintsReport {
     pub kept: Vec<HintStatus>,
     /// Human-readable reasons why the list `kept` may be incomplete.
     pub reasons: Vec<String>,
-    /// Names of the nodes that did not answer.
+    /// Names of the nodes that did not respond.
     pub silent: Vec<String>,
 }
 
@@ -256,7 +256,7 @@ impl QuarantineReason {
         all.into_iter().find(|why| *why as u8 == number)
     }
 
-    /// Returns a description for people.
+    /// Returns a human-readable description.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -268,7 +268,7 @@ impl QuarantineReason {
     }
 }
 
-/// A quarantined record. No node merges it, because it might bring deleted data back.
+/// A quarantined record. No node merges it, because it might resurrect deleted data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QuarantineRow {
@@ -283,14 +283,14 @@ pub struct QuarantineRow {
     pub sort: Bytes,
     /// When the record was quarantined, in Unix milliseconds by the node's clock.
     pub since_ms: u64,
-    /// Why the record was quarantined; `None` if the entry is damaged.
+    /// Why the record was quarantined; `None` if the entry is corrupt.
     #[serde(rename = "why")]
     pub reason: Option<QuarantineReason>,
     /// For a hint, the node that it was meant for; `None` for the node's own record.
     pub hint_for: Option<String>,
     /// The record's size in bytes.
     pub bytes: u64,
-    /// True if the record is damaged and cannot be decoded.
+    /// True if the record is corrupt and cannot be decoded.
     #[serde(rename = "damaged")]
     pub corrupt: bool,
     /// The record's versions, with values.
@@ -315,12 +315,11 @@ pub struct QuarantinePage {
 pub struct ScrubStatus {
     /// Name of the node.
     pub node: String,
-    /// True if the node did not answer; the other fields are then meaningless.
+    /// True if the node did not respond; the other fields are then meaningless.
     pub silent: bool,
     /// The number of scrubs that were requested of the node.
     pub wished: u64,
-    /// The number of the latest scrub request that has been completed. Requests are numbered as
-    /// `wished` counts them.
+    /// The sequence number of the latest completed scrub request. Equals `wished` when none is pending.
     pub fulfilled: u64,
     /// Scrub passes completed since the node started.
     pub passes: u64,
@@ -332,7 +331,7 @@ pub struct ScrubStatus {
     pub records: u64,
     /// Total size of the records read, in bytes.
     pub bytes: u64,
-    /// The number of damaged records that the scrub has found.
+    /// The number of corrupt records that the scrub has found.
     pub damaged: u64,
     /// Milliseconds since the last scrub pass ended.
     pub ended_ms_ago: Option<u64>,
@@ -346,7 +345,7 @@ pub struct ScrubStatus {
 pub struct CompactionStatus {
     /// Name of the node.
     pub node: String,
-    /// True if the node did not answer; the other fields are then meaningless.
+    /// True if the node did not respond; the other fields are then meaningless.
     pub silent: bool,
     /// The sequence number of the latest compaction request that the node has received since it started.
     pub wished: u64,
@@ -368,7 +367,7 @@ string_enum! {
     pub enum Defect {
         /// The record cannot be read.
         Corrupt = "damaged",
-        /// The node's copy was damaged and has been rewritten. It may lack versions until the node
+        /// The node's copy was corrupt and has been rewritten. It may lack versions until the node
         /// has merged the copies of all other replicas.
         Suspect = "suspect",
         /// The node holds the record, but is not a replica of the key.
@@ -410,10 +409,10 @@ pub struct VerifyPage {
     /// Number of keys that could not be compared, because they changed during every attempt.
     #[serde(rename = "changing")]
     pub changing_keys: u64,
-    /// Nodes that are down or did not answer.
+    /// Nodes that are down or did not respond.
     #[serde(rename = "silent")]
     pub unresponsive: Vec<String>,
-    /// Nodes whose store is so damaged that their keys cannot be listed.
+    /// Nodes whose store is so corrupt that their keys cannot be listed.
     #[serde(rename = "unlisted")]
     pub unlistable_nodes: Vec<String>,
     /// The problems found, ordered by token.

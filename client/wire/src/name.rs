@@ -35,23 +35,22 @@ impl Name {
         Self::new(key, Bytes::new())
     }
 
-    /// Returns the length of both parts together.
+    /// Returns the combined length of the key and the sort key in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.key.len() + self.sort.len()
     }
 }
 
-/// Returns the name of an item as nodes store it: the length of its key (u16, big-endian), the key, and the
-/// sort key. Names are ordered as nodes store and list the items of one token, with each collection in one
-/// piece.
+/// Encodes an item's name for storage: the key's length (u16, big-endian), the key and the sort key. Within a
+/// token, nodes store and list items in this byte order, which keeps each collection contiguous.
 #[must_use]
 pub fn encode_item(key: &[u8], sort: &[u8]) -> Bytes {
     let length = u16::try_from(key.len()).unwrap_or(u16::MAX);
     [&length.to_be_bytes(), key, sort].concat().into()
 }
 
-/// Returns the key and the sort key in the name of an item. Bytes that are no such name are all key.
+/// Reverses [`encode_item`]. Malformed input is returned whole as the key, with an empty sort key.
 #[must_use]
 pub fn split_item(name: &Bytes) -> (Bytes, Bytes) {
     let parts = name

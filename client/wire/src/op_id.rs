@@ -1,10 +1,10 @@
-//! Operation ids that let a busy key recognise every retry in little memory.
+//! Operation ids that let a frequently written key deduplicate retries with little memory.
 //!
-//! A *writer* has one write in progress at a time, and numbers its writes. It goes on only after a write
-//! that had a single attempt. So only a writer's last write can be repeated, and a key need not remember
-//! the others. Raft's client sessions work in this way (Ongaro, 2014, section 6.3).
+//! A *writer* numbers its writes, and has one in progress at a time. It is reused only if its last write took
+//! a single attempt. Only a writer's last write can therefore be retried, and a key need not remember the
+//! earlier ones. Raft's client sessions work in this way (Ongaro, 2014, section 6.3).
 //!
-//! Libraries and nodes make such ids as UUIDs of version 8:
+//! Client libraries and nodes encode these ids as version 8 UUIDs:
 //!
 //! ```text
 //! date: 48 bits | version: 4 | writer: 12 | variant: 2 | writer: 46 | number: 16
@@ -21,21 +21,21 @@ const VERSION_8: u128 = 8 << 76 | 0b10 << 62;
 /// The bits that all ids of one writer share.
 const WRITER_MASK: u128 = (u64::MAX as u128) << 16;
 
-/// What the bits of an operation id say. A hash may look like any of these.
+/// The decoded fields of an operation id. An id that is really a hash may match any variant by chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpIdParts {
-    /// The id of a writer.
+    /// An id from a [`WriterPool`], with a writer id and a sequence number.
     Sequenced {
         /// The cluster's time at the first attempt, in Unix milliseconds; zero if it was unknown.
         date_ms: u64,
-        /// A random number that names the writer.
+        /// A random number that identifies the writer.
         writer: u64,
-        /// Counts the writer's writes, to all keys.
+        /// The sequence number among this writer's writes to all keys.
         number: u16,
     },
     /// A UUID of version 7.
     UuidV7 {
-        /// What some clock showed when the id was made, in Unix milliseconds.
+        /// The creation time by the creator's own clock, in Unix milliseconds.
         clock_ms: u64,
     },
     /// Any other id.
@@ -43,7 +43,7 @@ pub enum OpIdParts {
 }
 
 impl OpIdParts {
-    /// Reads an id.
+    /// Decodes an operation id.
     #[must_use]
     #[expect(
         clippy::cast_possible_truncation,
@@ -63,7 +63,7 @@ impl OpIdParts {
     }
 }
 
-/// A pool of writers. It grows to the number of writes that were in progress at once.
+/// Allocates operation ids from reusable writers. It grows to the peak number of concurrent writes.
 #[derive(Debug, Default)]
 pub struct WriterPool {
     /// The last id of each idle writer. The most recent one is used first, so that keys see few writers.
@@ -72,7 +72,7 @@ pub struct WriterPool {
 
 impl WriterPool {
     /// Returns the id for a new write. `date_ms` is the cluster's time, or zero if that is unknown.
-    /// `random` names a new writer if none is idle.
+    /// `random` supplies the id of a new writer if no writer is idle.
     pub fn begin(&mut self, date_ms: u64, random: impl FnOnce() -> u64) -> u128 {
         let undated = match self.idle.pop() {
             Some(last) => (last + 1) & !(u128::MAX << DATE_SHIFT),
@@ -81,8 +81,8 @@ impl WriterPool {
         u128::from(date_ms) << DATE_SHIFT | undated
     }
 
-    /// Ends the write with an `id` from [`begin`](Self::begin). Its writer is used again if the write has
-    /// had one effect, or has failed on its condition. A writer whose write is never ended is retired.
+    /// Completes the write with this `id` from [`begin`](Self::begin). Its writer is reused only if the write
+    /// succeeded in one attempt or failed its precondition. Without this call, it is never reused.
     pub fn end(&mut self, id: u128, response: Result<&Response, &ErrorBody>) {
         let is_definite = match response {
             Ok(Response::Written(reply)) => !reply.resent,

@@ -1,4 +1,4 @@
-//! Queries: a range of the items of one key, or of the terms of an index.
+//! Range queries over the items of a collection, or over the terms (indexed values) of a secondary index.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,9 +11,9 @@ use super::version::{Version, is_zero};
 pub struct QueryRequest {
     /// Name of the bucket.
     pub bucket: String,
-    /// What is queried.
+    /// The collection or index to query.
     pub source: QuerySource,
-    /// The sort keys or terms that are wanted.
+    /// The range of sort keys or index terms to return.
     #[serde(default)]
     pub range: QueryRange,
     /// True for descending order.
@@ -24,7 +24,7 @@ pub struct QueryRequest {
     pub cursor: Bytes,
     /// The maximum number of items in the page, 1 to 1,000.
     pub limit: u32,
-    /// Replicas of each item that must answer; the bucket's `r` if absent.
+    /// The read quorum for each item; the bucket's `r` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
     /// Milliseconds left until the request's deadline.
@@ -41,25 +41,25 @@ pub enum QuerySource {
     Index(String),
 }
 
-/// A range of sort keys or terms. Every given condition must hold. Bytes are compared as such; in an
-/// index of numbers, the bounds are decimal numbers, and there is no prefix.
+/// A range of sort keys or index terms. Every given condition must hold. Comparison is bytewise, except in a
+/// numeric index, where the bounds are decimal numbers and `prefix` is not allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QueryRange {
-    /// Only this one.
+    /// Matches only this exact sort key or term.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eq: Option<Bytes>,
-    /// Only those that begin with these bytes.
+    /// Matches only the sort keys or terms with this prefix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Bytes>,
-    /// The lower bound, included, whatever the direction.
+    /// The inclusive lower bound, in both ascending and descending queries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<Bytes>,
-    /// The upper bound, excluded, whatever the direction.
+    /// The exclusive upper bound, in both ascending and descending queries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Bytes>,
-    /// Of an index, instead of any other condition: the keys with a value that it has skipped, whole or in
-    /// part. Other queries may miss these keys.
+    /// Selects the keys whose values could not be fully indexed, and which other queries may therefore miss.
+    /// Valid only for an index, and without any other condition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skipped: bool,
 }
@@ -72,9 +72,9 @@ pub struct QueryReply {
     /// The cursor of the next page; absent only at the end.
     #[serde(default)]
     pub cursor: Option<Bytes>,
-    /// How many records were looked at for this page, deleted ones included.
+    /// The number of records scanned for this page, including tombstones.
     pub examined: u32,
-    /// A hash of the items' sort keys and versions, for [waiting](crate::Watched::Items). Zero without items.
+    /// A hash of the sort keys and versions, for [long polls](crate::WatchedRead::Items). Zero if empty.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub digest: u64,
 }
@@ -98,7 +98,7 @@ pub struct QueryItem {
 }
 
 impl QueryItem {
-    /// Returns about how many bytes the item adds to a page.
+    /// Estimates the item's size in a response, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let of = |version: &Version| 128 + version.value_bytes();

@@ -1,10 +1,10 @@
 //! Requests from clients to nodes.
 //!
-//! Every request contains its remaining time; nodes drop a request whose time is over. Absent
-//! quorums come from the bucket's settings.
+//! Every request carries its remaining timeout, and nodes drop expired requests. Quorums that are not set
+//! default to the bucket's settings.
 //!
-//! A node refuses a request with a field that it does not know, because the field might change which
-//! key is meant. So a field that is added later must be left out while it has its default.
+//! A node rejects a request with an unknown field, because that field might change which key is meant. A
+//! field that a later release adds must therefore be omitted when it has its default value.
 
 use std::borrow::Cow;
 
@@ -25,9 +25,9 @@ pub enum Request {
     Put(WriteRequest),
     /// Write a tombstone.
     Delete(WriteRequest),
-    /// Give a key all its values from a backup in one step, regardless of the bucket's limits. Needs the
-    /// role `admin` and a `guard`. Fails with `conflict` if the key has changed since `context` was read,
-    /// or if it has a record and there is no context.
+    /// Atomically restore all values of a key from a backup, ignoring the bucket's limits. Requires the role
+    /// `admin` and a `guard`. Fails with `conflict` if the key has changed since `context` was read, or if
+    /// the key has a record and the request has no context.
     Restore(WriteRequest),
     /// Create many keys in one operation.
     WriteBatch(crate::WriteBatchRequest),
@@ -35,11 +35,11 @@ pub enum Request {
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.
     Query(QueryRequest),
-    /// Read a key or a range of items once it differs from what the caller has seen.
+    /// Long poll: read a key or a range of items as soon as it differs from an earlier result.
     Wait(Box<WaitRequest>),
     /// Read one page of a bucket's feed.
     Feed(FeedRequest),
-    /// Show the copy of each replica of a key.
+    /// Show what each replica stores for a key.
     Explain(ExplainRequest),
     /// Create, change, show, list or drop buckets.
     Bucket(WithTimeout<BucketRequest>),
@@ -66,22 +66,22 @@ pub struct GetRequest {
     /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
-    /// Replicas that must answer; the bucket's `r` if absent.
+    /// The number of replicas that must respond; the bucket's `r` if absent.
     #[serde(default)]
     pub r: Option<u8>,
     /// How many of the `r` replicas must be primaries; the bucket's `pr` if absent.
     #[serde(default)]
     pub pr: Option<u8>,
-    /// In how many sites the quorum must be met; one if absent.
+    /// The number of sites in which the quorum must be met; one if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<crate::Sites>,
-    /// The causal contexts that the reader has already seen for this key. The answer is at least as
+    /// The causal contexts that the reader has already seen for this key. The response is at least as
     /// new as each of them, or else a `stale` error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "seen")]
     pub session_contexts: Vec<Bytes>,
-    /// True for a read by a background job, such as a backup. The answer's `share` then tells the job
-    /// what fraction of the time it may work.
+    /// True for a read by a background job, such as a backup. The response's `background_share` then gives
+    /// the fraction of the time that the job may run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
     /// Milliseconds left until the request's deadline.
@@ -103,10 +103,10 @@ pub enum Condition {
     #[default]
     #[serde(rename = "none")]
     None,
-    /// Refuse unless the live versions are exactly those that the context covers.
+    /// Reject unless the live versions are exactly those that the context covers.
     #[serde(rename = "match")]
     IfMatch,
-    /// Refuse if a live value exists.
+    /// Reject if a live value exists.
     #[serde(rename = "absent")]
     IfAbsent,
 }
@@ -124,8 +124,8 @@ pub enum UpdateKind {
     /// Appends the request's `value` to the stored value. In strong buckets.
     #[serde(rename = "append")]
     Append,
-    /// Makes an item a member of its set: writes the empty value, in place of the empty values that the
-    /// coordinator has. In sorted buckets.
+    /// Adds a set member in a sorted bucket: writes an empty value that replaces the coordinator's existing
+    /// empty values of that item.
     #[serde(rename = "add")]
     Add,
     /// Leaves the value unchanged: a linearizable read that has to run a Paxos round. Used between
@@ -135,8 +135,7 @@ pub enum UpdateKind {
     /// Deletes the value if it has expired. Used between nodes only.
     #[serde(rename = "expire")]
     Expire,
-    /// Gives the stored value the request's ttl; the request's `value` is empty. In strong buckets and
-    /// those with siblings.
+    /// Sets the TTL of the stored value; the request's `value` is empty. In strong and siblings buckets.
     #[serde(rename = "renew")]
     Renew,
     /// Applies the request's `value`, a JSON merge patch (RFC 7396), to the stored object. In document and
@@ -162,14 +161,14 @@ pub struct WriteRequest {
     /// The value's media type. Only a write that sets a value may have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<crate::ContentType>,
-    /// The opaque causal context from an earlier answer; absent in a blind write.
+    /// The opaque causal context from an earlier response; absent in a blind write.
     #[serde(default)]
     pub context: Option<Bytes>,
-    /// True for a delete whose sender has not read the key. Without a context, buckets with siblings or
-    /// counters refuse it, because it would remove nothing.
+    /// True for a delete that was not preceded by a read. Siblings and counter buckets reject a blind delete
+    /// without a context, because it would remove nothing.
     ///
-    /// A blind put of a document writes all its fields, and replaces only what its context covers: without
-    /// one, nothing. Other modes ignore the flag on a put.
+    /// A blind put of a document writes all its fields, but replaces only the versions that its context
+    /// covers, if it has a context. Other bucket modes ignore the flag on a put.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blind: bool,
     /// Distinct nodes that must have the write on disk; the bucket's `w` if absent.
@@ -178,7 +177,7 @@ pub struct WriteRequest {
     /// How many of the `w` nodes must be primaries; the bucket's `pw` if absent.
     #[serde(default)]
     pub pw: Option<u8>,
-    /// In how many sites the quorum must be met; one if absent.
+    /// The number of sites in which the quorum must be met; one if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<crate::Sites>,
     /// Whether fallbacks may replace primaries; the bucket's setting if absent.
@@ -190,19 +189,19 @@ pub struct WriteRequest {
     /// it has been applied.
     #[serde(default)]
     pub retry: bool,
-    /// True if the sender knows of an earlier attempt that may have been applied. A counter then keeps a
-    /// record of this operation until it is folded.
+    /// True if the sender knows of an earlier attempt that may have been applied. A counter then remembers
+    /// this operation until the counter is compacted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
-    /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix
-    /// milliseconds, or zero. The first node sets it before it forwards the write, and `salvage` backdates
-    /// its writes with it.
+    /// When the write was issued, in Unix milliseconds of cluster time. Unless zero, it overrides the time in
+    /// the [operation id](crate::op_id). The first node sets it before forwarding the write, and `quorate
+    /// salvage` uses it to backdate writes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
     /// Time to live in milliseconds; zero means forever, absent means the bucket's setting.
     #[serde(default)]
     pub ttl_ms: Option<u64>,
-    /// When the value expires, in unix milliseconds by the cluster's time, instead of `ttl_ms`.
+    /// When the value expires, in Unix milliseconds by the cluster's time, instead of `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
     /// The precondition that must hold for the write to be applied.
@@ -211,7 +210,7 @@ pub struct WriteRequest {
     /// What the write does to the value.
     #[serde(default, skip_serializing_if = "is_set")]
     pub update: UpdateKind,
-    /// In strong buckets: refuse the write unless the key has this version. 0 means that the key
+    /// In strong buckets: reject the write unless the key has this version. 0 means that the key
     /// does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_version: Option<u64>,
@@ -223,19 +222,19 @@ pub struct WriteRequest {
     /// How the write depends on an earlier read of the key. Since protocol 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub basis: Option<WriteBasis>,
-    /// What the sender assumed about the bucket when it planned the write. Since protocol 2.
+    /// Makes the write fail if the bucket was replaced or its bulk load has ended. Since protocol 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<WriteGuard>,
 }
 
-/// What a write has taken from an earlier read, besides a context.
+/// How a write depends on an earlier read, apart from the causal context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteBasis {
     /// The read found no key. In a strong bucket, the key must still have no value, unless the write has
     /// another condition.
     MissingKey,
-    /// The expiry of this put is the one that was read. A renewal since then takes precedence.
+    /// The put's expiry was copied from the read. A TTL renewal since that read takes precedence.
     CopiedExpiry,
 }
 
@@ -268,12 +267,12 @@ impl Request {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
 const fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
 fn is_set(update: &UpdateKind) -> bool {
     *update == UpdateKind::Set
 }
@@ -292,10 +291,10 @@ pub struct KeysRequest {
     pub cursor: Bytes,
     /// The maximum number of keys in the page, 1 to 1,000.
     pub limit: u32,
-    /// Replicas of each key that must answer, 1 to n; the bucket's r if absent.
+    /// The number of replicas of each key that must respond, 1 to n; the bucket's r if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
-    /// The listing ends with the keys of this token, so that several ranges can be listed at once.
+    /// The last token to list, inclusive, so that several token ranges can be listed in parallel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_token: Option<u64>,
     /// True to get the values of the keys on which the replicas agree.
@@ -323,11 +322,11 @@ pub struct ExplainRequest {
     pub timeout_ms: u32,
 }
 
-/// An operator's request, with its timeout.
+/// An administrative request and its timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WithTimeout<T> {
-    /// What the operator asks for.
+    /// The requested action.
     pub action: T,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
@@ -369,19 +368,19 @@ impl MaintenanceRequest {
     }
 }
 
-/// Waits until a key, or a range of items, differs from what the caller has seen.
+/// A long poll: waits until a key or a range of items differs from an earlier result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WaitRequest {
-    /// What is read.
+    /// The read to repeat, and its earlier result.
     pub watched: WatchedRead,
-    /// How long to wait for a difference, in milliseconds. The node may answer earlier.
+    /// How long to wait for a difference, in milliseconds. The node may respond earlier.
     pub wait_ms: u32,
-    /// Milliseconds left until the request's deadline, the waiting included.
+    /// Milliseconds left until the request's deadline, including `wait_ms`.
     pub timeout_ms: u32,
 }
 
-/// A read, and the result that the caller has already. The read's own timeout is ignored.
+/// The read of a long poll, and the earlier result to compare it with. The read's own timeout is ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum WatchedRead {
@@ -389,11 +388,11 @@ pub enum WatchedRead {
     Key {
         /// The read.
         get: GetRequest,
-        /// The context of an earlier answer. Without one, the caller has seen no value.
+        /// The context of the earlier response, or `None` to wait until the key has a value.
         unless: Option<Bytes>,
     },
-    /// One page of a collection: its first `limit` items or 1 MiB, however many deleted ones lie between.
-    /// If time is too short to read that far, the answer is a shorter page with a cursor.
+    /// One page of a collection: its first `limit` items or 1 MiB, skipping any number of deleted items. If
+    /// the timeout is too short to read that far, the response is a shorter page with a cursor.
     Items {
         /// The read.
         query: QueryRequest,

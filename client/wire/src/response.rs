@@ -1,4 +1,4 @@
-//! Answers from nodes to clients.
+//! Responses from nodes to clients.
 
 use bytes::Bytes;
 use quorate_ring::{ClusterVersion, Phase};
@@ -21,10 +21,10 @@ use super::{
     version::Version,
 };
 
-/// An answer; the variant determines the kind of the frame.
+/// A response; the variant determines the kind of the frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// The result of a get, also if the key does not exist.
+    /// The result of a get, even if the key does not exist.
     Got(GetReply),
     /// The result of a put or delete that reached its quorum.
     Written(WriteReply),
@@ -33,7 +33,7 @@ pub enum Response {
     /// A page of a query.
     #[serde(rename = "Found")]
     Query(QueryReply),
-    /// Nothing has changed while a request has waited.
+    /// A long poll ended without a change.
     Unchanged,
     /// A page of a feed.
     #[serde(rename = "Changes")]
@@ -56,9 +56,9 @@ pub enum Response {
     Plan(Box<RingPlan>),
     /// The request failed.
     Error(ErrorBody),
-    /// The result of a request about access.
+    /// The result of an access control request.
     Access(Box<AccessReply>),
-    /// The outcomes of a page of writes.
+    /// The outcomes of a batch of writes.
     #[serde(rename = "Page")]
     WriteBatch(crate::WriteBatchReply),
 }
@@ -74,10 +74,10 @@ pub struct GetReply {
     /// Number of replicas that the coordinator asked.
     #[serde(rename = "asked")]
     pub contacted: u8,
-    /// The number of replicas that answered in time.
+    /// The number of replicas that responded in time.
     #[serde(rename = "answered")]
     pub responded: u8,
-    /// How many of the `answered` replies came from fallback nodes, which answer from their hints.
+    /// How many of the responses came from fallback nodes, which serve reads from their hints.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
     /// For routing: the bucket's number of replicas in the responding node's site, if that exceeds
@@ -92,7 +92,7 @@ pub struct GetReply {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "share")]
     pub background_share: Option<u32>,
-    /// Only within a node, of a read for a feed: names the state that was read.
+    /// A hash of the key's state, for the internal reads of a change feed. Never sent on the wire.
     #[serde(skip)]
     pub digest: Option<u64>,
 }
@@ -114,9 +114,9 @@ pub struct WriteReply {
     pub context: Bytes,
     /// All siblings of the key at the coordinator after the write.
     pub siblings: Vec<Version>,
-    /// Names of the distinct nodes that had the write on disk before this answer.
+    /// Names of the distinct nodes that had the write on disk before this response.
     pub durable_on: Vec<String>,
-    /// Names of the distinct nodes that had the write, also if only in memory.
+    /// Names of the distinct nodes that had the write, even if only in memory.
     pub stored_on: Vec<String>,
     /// How many of the nodes in `stored_on` are primary replicas rather than fallbacks.
     pub primaries: u8,
@@ -124,7 +124,7 @@ pub struct WriteReply {
     pub hinted: u8,
     /// The operation id: 16 bytes, big-endian.
     pub op_id: Bytes,
-    /// The cluster's time in unix milliseconds; zero if the node does not know it.
+    /// The cluster's time in Unix milliseconds; zero if the node does not know it.
     #[serde(default, skip_serializing_if = "is_zero_u64")]
     pub time_ms: u64,
     /// In strong buckets: the key's version after the write.
@@ -133,7 +133,7 @@ pub struct WriteReply {
     /// After an increment, the key's new value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<i64>,
-    /// True if the write has had several attempts, also between nodes. Its [writer](crate::op_id) retires.
+    /// True if a client or node retried the write. Its [writer](crate::op_id) must then not be reused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
     /// Present if the values of other writers were [omitted](Self::omit_values). This context covers them,
@@ -143,15 +143,15 @@ pub struct WriteReply {
 }
 
 impl WriteReply {
-    /// Reduces a response that is too large to the outcome of the write and its own version.
+    /// Shrinks an oversized response to the outcome of the write and the metadata of its own version.
     ///
-    /// A write with `context` would replace the omitted values unread. Therefore `context` becomes empty if
-    /// other writers contributed to them, except in strong buckets, where it is only a condition.
+    /// A later write with `context` would overwrite values that the client never saw. So `context` is cleared
+    /// if other writers' values are omitted, except in strong buckets, where it is only a condition.
     pub fn omit_values(&mut self) {
         let is_foreign = |version: &Version| version.op_id != self.op_id && !version.tombstone;
         if self.version.is_none() && self.siblings.iter().any(is_foreign) {
             self.unread_context = Some(std::mem::take(&mut self.context));
-            // Without the document, clients would mistake its number of changed fields for a sum.
+            // Without the document, clients would mistake this count of changed fields for a counter value.
             self.number = None;
         }
         self.siblings.retain(|version| version.op_id == self.op_id);
@@ -171,11 +171,11 @@ pub struct KeyItem {
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
     /// A hash that changes whenever the key's values do: the sum of the XXH3-64 hashes of their dots
-    /// (version ids). Absent if too many copies are damaged; then the key may not exist.
+    /// (version ids). Absent if too many copies are corrupt; then the key may not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
-    /// In a listing with values: what a get would answer, without key and sort key. If it is absent there,
-    /// the digest is zero or absent too, and only a get can tell whether the key has values.
+    /// If the listing requested values: the result of a get, without key and sort key. If it is absent
+    /// nevertheless, `digest` is zero or absent, and only a get can tell whether the key has values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "found")]
     pub values: Option<QueryItem>,
@@ -196,18 +196,18 @@ pub struct KeysReply {
 }
 
 string_enum! {
-    /// What a replica holds of a key.
+    /// The state of one replica's copy of a key.
     pub enum CopyState {
         /// The replica has a record.
         Present = "present",
         /// The replica has no record.
         Absent = "absent",
-        /// The replica's record is damaged.
+        /// The replica's record is corrupt.
         Unreadable = "unreadable",
-        /// The replica's copy was damaged and has been rewritten. It may lack versions until the node
+        /// The replica's copy was corrupt and has been rewritten. It may lack versions until the node
         /// has merged the copies of all other replicas.
         Suspect = "suspect",
-        /// The replica did not answer.
+        /// The replica did not respond.
         Silent = "silent",
     }
 }
@@ -266,7 +266,7 @@ pub struct Explanation {
     pub partition: u32,
     /// What each replica stores for the key, in preference-list order.
     pub replicas: Vec<ReplicaReport>,
-    /// The names of the nodes that would stand in for unreachable replicas, in order of preference.
+    /// The names of the key's fallback nodes, in order of preference.
     pub fallbacks: Vec<String>,
     /// The hints that fallback nodes keep for this key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -293,9 +293,9 @@ pub struct HintReport {
 pub struct RingReply {
     /// The canonical bytes of the ring (`quorate_ring::Ring::from_bytes`).
     pub ring: Bytes,
-    /// The step of the current ring change.
+    /// The phase of the current ring change.
     pub state: Phase,
-    /// The cluster's time in unix milliseconds; zero if the node does not know it.
+    /// The cluster's time in Unix milliseconds; zero if the node does not know it.
     #[serde(default, skip_serializing_if = "is_zero_u64")]
     pub time_ms: u64,
 }
@@ -331,7 +331,7 @@ impl NodeState {
     }
 }
 
-/// The state of one node, as the answering node knows it.
+/// The state of one node, as the responding node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
@@ -346,7 +346,7 @@ pub struct NodeStatus {
     /// The node's site. Empty while there is only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub site: String,
-    /// How far the node and its partners in each other site may differ.
+    /// The replication lag between this node and its peers in each other site.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub site_lags: Vec<SiteLag>,
     /// The node's failure zone.
@@ -376,17 +376,17 @@ pub struct NodeStatus {
     /// Seconds since the node's last scrub pass ended; absent if none has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_seconds_ago: Option<u64>,
-    /// True while the node is draining and refuses clients.
+    /// True while the node is draining and rejects clients.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub draining: bool,
     /// The number of keys in which this node is known to differ from other replicas.
     pub behind_keys: u64,
     /// The size of the node's data on disk, in bytes.
     pub disk_bytes: u64,
-    /// Free bytes on the node's disk; set only if they are so few that the node refuses new values.
+    /// Free bytes on the node's disk; set only if they are so few that the node rejects new values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low: Option<u64>,
-    /// The Quorate release that the node runs; `None` if the node has not answered.
+    /// The Quorate release that the node runs; `None` if the node has not responded.
     pub version: Option<String>,
     /// The newest cluster version that the node's release supports; `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -403,12 +403,11 @@ pub struct NodeStatus {
     /// and that time in seconds. If there was never one, the time counts from the start of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_pair: Option<(String, u64)>,
-    /// The number of records that the node has set aside because they might bring deleted data back.
-    /// The `salvage` command lists them.
+    /// The number of records that the node has quarantined because they might resurrect deleted data.
+    /// `quorate salvage` lists them.
     #[serde(skip_serializing_if = "is_zero_u64")]
     pub quarantine: u64,
-    /// True while the node is rebuilt after its store has lost data. Its copies do not count for
-    /// reads.
+    /// True while the node refetches its data after a loss. It does not count towards read quorums.
     pub rebuilding: bool,
     /// Peers that the node cannot connect to, and why. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -431,13 +430,13 @@ pub struct NodeStatus {
     /// The indexes that the node has not built yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub building: Vec<IndexBuild>,
-    /// The other long jobs that run on the node.
+    /// The node's long-running jobs, apart from index builds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<NodeJob>,
-    /// For each transfer, rebuild or refill that makes no progress, a sentence that says what it waits for.
+    /// A human-readable reason for each stalled transfer, rebuild or refill.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stalls: Vec<String>,
-    /// What keeps the node from collecting the tombstones that are due.
+    /// The member that prevents this node from purging tombstones that are due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gc_blocker: Option<GcBlocker>,
     /// The node's health. Empty if it is healthy, has not responded, or runs release 0.3.0.
@@ -461,7 +460,7 @@ impl NodeStatus {
         })
     }
 
-    /// True if the node waits for an operator to accept a loss.
+    /// True if the node has lost data, and an operator has not yet accepted the loss.
     #[must_use]
     pub fn has_data_loss(&self) -> bool {
         self.conditions
@@ -476,27 +475,27 @@ impl NodeStatus {
 pub struct GcBlocker {
     /// The member's name.
     pub node: String,
-    /// Why it blocks, for people. The text continues a sentence that begins with the name.
+    /// The human-readable reason, phrased to follow the member's name in a sentence.
     pub reason: String,
-    /// For how many seconds it has blocked. A restart of the reporting node begins that again.
+    /// How long the member has blocked GC, in seconds. Resets when the reporting node restarts.
     pub seconds: u64,
 }
 
-/// How far a node and its partners in another site may differ.
+/// The replication lag between a node and its anti-entropy peers in another site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteLag {
     /// The other site.
     pub site: String,
-    /// The age of the oldest comparison that agreed, in seconds: all earlier writes are on both sides. `None`
-    /// if one has not agreed since the node started.
+    /// Seconds since all these peers were last known to be in sync: all earlier writes are in both sites.
+    /// `None` if some peer has not been in sync since the node started.
     pub agreed_seconds_ago: Option<u64>,
     /// The number of keys that are known to differ.
     pub behind_keys: u64,
 }
 
 impl KeyItem {
-    /// Returns about how many bytes the item adds to a page.
+    /// Estimates the item's size in a response, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.sort.len() + self.values.as_ref().map_or(0, QueryItem::bytes)
@@ -517,19 +516,19 @@ pub struct IndexBuild {
     pub bucket: String,
     /// Name of the index.
     pub index: String,
-    /// How far the build has come.
+    /// The progress of the build.
     pub progress: JobProgress,
 }
 
 impl NodeStatus {
-    /// Returns true if this node answered the status query itself. If not, the status has only what
-    /// other nodes know about it, and `state` may still be `Up`.
+    /// Returns true if this node responded to the status query. Otherwise the status contains only what other
+    /// nodes know about it, and `state` may still be `Up`.
     #[must_use]
     pub const fn has_answered(&self) -> bool {
         self.version.is_some()
     }
 
-    /// Returns the node's storage engine, `fjall` or `rocksdb`; empty if the node has not answered.
+    /// Returns the node's storage engine, `fjall` or `rocksdb`; empty if the node has not responded.
     #[must_use]
     pub fn engine_name(&self) -> &str {
         match &self.engine {
@@ -550,7 +549,7 @@ pub struct ClusterStatus {
     pub cluster_id: String,
     /// Ring epoch.
     pub epoch: u64,
-    /// The step of the current ring change.
+    /// The phase of the current ring change.
     pub ring_state: Phase,
     /// The status of each node, ordered by name.
     pub nodes: Vec<NodeStatus>,

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Conflicts, ContentType};
 
-/// What a restored key holds besides the `value` of the request.
+/// The data of a restored key in addition to the request's `value`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
-    /// When the whole restore began, in Unix milliseconds of cluster time; the present if absent. In
+    /// When the whole restore began, in Unix milliseconds of cluster time; now if absent. In
     /// last-write-wins and document buckets, concurrent writes since then win over the restored values.
     pub began_ms: Option<u64>,
     /// The other values of a key in a bucket with siblings.

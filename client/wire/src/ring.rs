@@ -1,4 +1,4 @@
-//! Requests to query or change the ring, and their answers.
+//! Requests to query or change the ring, and their responses.
 
 use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub enum RingRequest {
     Stage(StagedChange),
     /// Discards all staged changes.
     Unstage,
-    /// Computes the ring that the staged changes would produce. The answer is a [`RingPlan`].
+    /// Computes the ring that the staged changes would produce. The response is a [`RingPlan`].
     Plan,
     /// Applies the staged changes.
     Commit {
@@ -56,7 +56,7 @@ pub enum StagedChange {
         /// The name of the member.
         node: String,
     },
-    /// Removes a node that is lost for good, without waiting for its data.
+    /// Removes a permanently lost node, without waiting for its data.
     Remove {
         /// The name of the node.
         node: String,
@@ -87,18 +87,18 @@ pub enum StagedChange {
         /// The new number of partitions.
         partitions: u32,
     },
-    /// Defines a placement, or gives it other counts.
+    /// Creates a placement, or changes its replica counts.
     Placement {
         /// The name of the placement.
         name: String,
-        /// The replicas in each site.
+        /// The number of replicas in each site.
         counts: quorate_ring::SiteCounts,
     },
-    /// Gives a bucket another n, or another placement.
+    /// Changes a bucket's replication factor or placement.
     Bucket {
         /// The name of the bucket.
         name: String,
-        /// Where its keys are to be.
+        /// The new replication factor or placement.
         target: quorate_ring::Target,
     },
 }
@@ -133,7 +133,7 @@ pub struct PlanNode {
     pub after: u64,
     /// The number of partition replicas that the node receives.
     pub moves_in: u32,
-    /// The number of partition replicas that the node gives up.
+    /// The number of partition replicas that move off the node.
     pub moves_out: u32,
 }
 
@@ -164,10 +164,10 @@ pub struct RingPlan {
     pub moved_share_ppm: u64,
     /// The smallest fraction of partition replicas that any plan would have to move, in millionths.
     pub minimum_share_ppm: u64,
-    /// For each bucket whose n or quorums change, the old and the new ones.
+    /// A description of the old and new settings of each bucket whose N or quorums change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quorums: Vec<String>,
-    /// For each site of the new ring, what its loss would take away. Empty if there is only one.
+    /// A description of the impact of losing each site of the new ring. Empty with a single site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub site_losses: Vec<String>,
     /// True if a site of the new ring has fewer nodes than a bucket has replicas there.
@@ -209,20 +209,20 @@ pub struct TransferRow {
     pub waits_for: Option<String>,
 }
 
-/// The state of the ring: the answer to every ring request but `Plan`.
+/// The state of the ring: the response to every ring request but `Plan`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RingStatus {
     /// The epoch of the ring.
     pub epoch: u64,
-    /// The step of the current change.
+    /// The phase of the current ring change.
     pub state: Phase,
     /// A description of the last change.
     pub note: String,
     /// Descriptions of the staged changes.
     pub staged: Vec<String>,
     /// True if the request removed a node that was not in the ring. The cluster then forgets
-    /// that node at once, and no change is staged.
+    /// that node immediately, and no change is staged.
     pub forgotten: bool,
     /// The progress of each member.
     pub transfers: Vec<TransferRow>,

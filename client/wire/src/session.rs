@@ -46,7 +46,7 @@ impl SessionToken {
     /// Never: encoding into memory cannot fail.
     pub fn append_to(&self, out: &mut BytesMut) {
         out.put_u8(VERSION);
-        let body = rmp_serde::to_vec_named(self).expect("memory takes everything");
+        let body = rmp_serde::to_vec_named(self).expect("encoding to memory cannot fail");
         out.extend_from_slice(&body);
     }
 

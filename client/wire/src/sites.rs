@@ -1,20 +1,20 @@
-//! In how many sites a request must meet its quorum.
+//! The `sites` option of requests in a multi-site cluster.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// In how many sites a request must meet its quorum. The site of the node that takes it comes first.
+/// The number of sites in which a request must reach its quorum, starting with the receiving node's site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Sites {
-    /// In this many, from 1. The node chooses the nearest ones that it reaches.
+    /// This many sites, at least 1. The node chooses the nearest reachable ones.
     Count(u8),
-    /// In every site of the bucket.
+    /// Every site in which the bucket has replicas.
     All,
 }
 
-/// A text that is neither a number of sites nor `all`.
+/// The error for a string that is neither a number from 1 to 255 nor `all`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("sites must be a number from 1 to 255, or all")]
 pub struct BadSites;

@@ -1,6 +1,6 @@
-//! Enums whose variants have one fixed spelling, used on the wire, in JSON and in text for people.
+//! Enums with one fixed string per variant, used on the wire, in JSON and in messages.
 
-/// A text that names no variant of an enum.
+/// The error for a string that matches no variant of an enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected one of: {}", expected.join(", "))]
 pub struct UnknownWord {
@@ -23,7 +23,7 @@ macro_rules! string_enum {
         }
 
         impl $name {
-            /// Returns the word for this variant, as on the wire and in JSON.
+            /// Returns the string that represents this variant on the wire and in JSON.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {

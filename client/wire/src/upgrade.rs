@@ -9,7 +9,7 @@ use crate::{
 };
 
 string_enum! {
-    /// How far a cluster is with the upgrade to this release.
+    /// The state of a cluster's rolling upgrade to this release.
     pub enum UpgradeState {
         /// Some node runs an older release, or has not responded.
         Blocked = "blocked",
@@ -19,7 +19,7 @@ string_enum! {
         Interrupted = "interrupted",
         /// The cluster uses the formats of this release.
         Finalized = "finalized",
-        /// The responding node is a founder that has not learned the cluster version from the others yet.
+        /// The responding node is an initial member that has not yet learned the cluster version.
         Unknown = "unknown",
     }
 }
@@ -30,7 +30,7 @@ impl NodeStatus {
     pub fn is_older_release(&self) -> bool {
         match (self.supported_version, &self.version) {
             (Some(supported), _) => supported < ClusterVersion::NEWEST,
-            // A node of release 0.3 that collects the status drops the field from every row.
+            // The supported version is missing for all nodes if a node of release 0.3 collected the status.
             (None, Some(release)) => release.starts_with("0.3."),
             (None, None) => false,
         }
@@ -38,7 +38,7 @@ impl NodeStatus {
 }
 
 impl ClusterStatus {
-    /// Returns how far the cluster is with the upgrade to this release.
+    /// Returns the state of the cluster's rolling upgrade to this release.
     #[must_use]
     pub fn upgrade(&self) -> UpgradeState {
         let is_prepared = |node: &NodeStatus| node.directory_version > Some(self.cluster_version);

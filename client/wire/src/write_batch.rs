@@ -1,4 +1,4 @@
-//! Pages of writes, which create many keys in one operation.
+//! Write batches, which create many keys in one request.
 
 use std::fmt;
 
@@ -12,8 +12,8 @@ use crate::request::WriteRequest;
 /// The maximum number of writes in a [`WriteBatchRequest`].
 pub const BATCH_WRITES_MAX: usize = 256;
 
-/// Applies puts and restores to keys that have no record yet. A page is not atomic. The node
-/// [skips](BatchWriteOutcome::Skipped) every write that it cannot apply as part of the page.
+/// Applies puts and restores to keys that have no record yet. A batch is not atomic. The node
+/// [skips](BatchWriteOutcome::Skipped) every write that it cannot apply as part of the batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WriteBatchRequest {
@@ -27,13 +27,13 @@ pub struct WriteBatchRequest {
 }
 
 impl WriteBatchRequest {
-    /// True if any write is a restore, so that the page needs the role `admin`.
+    /// True if any write is a restore, in which case the batch requires the role `admin`.
     #[must_use]
     pub fn has_restores(&self) -> bool {
         self.writes.iter().any(|write| write.restore.is_some())
     }
 
-    /// Returns the size of the keys and their first values.
+    /// Returns the total size of the keys and values in bytes, excluding restored siblings.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let bytes = |write: &WriteRequest| {
@@ -48,16 +48,16 @@ impl WriteBatchRequest {
 pub struct WriteBatchReply {
     /// The outcome of each write, in the order of the request.
     pub outcomes: Vec<BatchWriteOutcome>,
-    /// The names of the replicas of the page's keys.
+    /// The names of the nodes that replicate the batch's keys.
     pub replicas: Vec<String>,
 }
 
-/// The outcome of one write of a page.
+/// The outcome of one write in a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BatchWriteOutcome {
-    /// The write has reached its quorum. The numbers are the positions in [`WriteBatchReply::replicas`] of the
-    /// nodes that have stored it.
+    /// The write reached its quorum. Contains the nodes that stored it, as indexes into
+    /// [`WriteBatchReply::replicas`].
     Written(Vec<usize>),
     /// Nothing was applied. Send the write as a request of its own, which also reports any error.
     Skipped,
@@ -65,7 +65,7 @@ pub enum BatchWriteOutcome {
     Unknown,
 }
 
-/// Stops at the limit, because a decoded write can take many times the memory of its encoding.
+/// Decodes at most [`BATCH_WRITES_MAX`] writes, because a decoded write can be far larger than its encoding.
 fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest>, D::Error> {
     struct WritesVisitor;
     impl<'de> Visitor<'de> for WritesVisitor {

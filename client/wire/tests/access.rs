@@ -1,4 +1,4 @@
-//! The bytes of requests about access. The rules have the same bytes in the cluster configuration.
+//! Golden-byte tests of access control messages. The cluster configuration encodes the rules identically.
 
 use std::fmt::Write as _;
 

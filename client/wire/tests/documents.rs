@@ -1,4 +1,4 @@
-//! The bytes of patches, conflicts, restores and guards.
+//! Golden-byte tests of document patches and conflicts, restores and write guards.
 
 use quorate_wire::{
     Conflicts, Mode, Request, Restore, RestoredSibling, UpdateKind, Version, WriteGuard,

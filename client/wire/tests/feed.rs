@@ -1,4 +1,4 @@
-//! The bytes of the messages of waiting reads and feeds.
+//! Golden-byte tests of long-poll and change feed messages.
 
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{

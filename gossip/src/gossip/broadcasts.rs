@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::NodeId;
 
-/// The members whose updates are still being spread. After a start these are all, so nothing here scans them.
+/// The members whose updates are still being gossiped. At startup that is every member, so avoid scans.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     send_counts: BTreeMap<NodeId, u32>,
@@ -12,7 +12,7 @@ pub(super) struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// Records that a member's update has been sent this often. Zero begins to spread a new one.
+    /// Sets how many times a member's update has been sent. Pass zero to start gossiping a new update.
     pub(super) fn insert(&mut self, node: NodeId, sent: u32) {
         self.remove(node);
         self.send_counts.insert(node, sent);
@@ -25,7 +25,7 @@ impl Broadcasts {
         }
     }
 
-    /// Returns the `count` members whose updates were sent least often, each with that number.
+    /// Returns (send count, member) for the `count` updates that have been sent least often.
     pub(super) fn least_sent(&self, count: usize) -> Vec<(u32, NodeId)> {
         self.by_send_count.iter().take(count).copied().collect()
     }

@@ -1,11 +1,10 @@
-//! Decides which updates a message carries, and exchanges pages of the membership table.
+//! Spreads membership updates, by piggybacking and by periodic syncs of the membership table.
 //!
 //! Updates are piggybacked on messages that are sent anyway. The least often sent go first, and
 //! each is dropped after a number of messages that grows with the logarithm of the cluster's size.
 //!
-//! Lost updates are recovered by comparing pages: in each sync interval, a node sends one page of
-//! limited size to one random neighbour. So the cost for a node does not grow with the cluster. The
-//! pages cover all members in turn.
+//! Syncs recover lost updates. In each sync interval, a node sends one bounded range of its table to a random
+//! neighbour, so the cost per node does not grow with the cluster. Successive ranges cover all members.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +21,9 @@ use crate::{
 const NODE_ID_MAX: NodeId = NodeId::new(u64::MAX);
 
 impl Gossip {
-    /// Applies a second-hand membership update. If it declares down a member that this node has just
-    /// heard from, the member is only suspected, and has time to refute. This matters when a network
-    /// partition ends: each side then reports the other side as down.
+    /// Applies an update that a third member has relayed. A report that a recently active member is down only
+    /// marks that member as suspect, so that it has time to refute. This matters when a network partition
+    /// heals, because each side then reports the other side as down.
     pub(super) fn apply_relayed_update(&mut self, now: Instant, mut update: MemberUpdate) {
         let suspicion = self.suspicion_timeout();
         let is_recently_alive = |row: &MemberEntry| {
@@ -43,7 +42,7 @@ impl Gossip {
         self.apply_update(now, update);
     }
 
-    /// Applies a membership update if it is newer than what this node knows, and gossips it on.
+    /// Applies a membership update if it supersedes the stored one, and queues it for gossip.
     pub(super) fn apply_update(&mut self, now: Instant, update: MemberUpdate) {
         if update.node == self.me.node {
             return self.refute(update);
@@ -89,8 +88,8 @@ impl Gossip {
             return;
         }
         if !other && self.me.incarnation <= update.incarnation {
-            // A peer suspected this live process, so it must have answered too slowly. Worsen its own
-            // health score, which lengthens its timeouts.
+            // A peer suspected this live process, so the process must have responded too slowly. Degrade the
+            // local health score, which lengthens the timeouts.
             self.health.degrade(1);
         }
         self.me.incarnation = self
@@ -103,8 +102,8 @@ impl Gossip {
 
     pub(super) fn send(&mut self, to: NodeId, kind: MessageKind) {
         let mut updates = Vec::with_capacity(UPDATES_MAX);
-        // If we consider the receiver suspect or down, or our row describes its previous process,
-        // tell it that first: only the receiver can refute it.
+        // Include the receiver's own row first if it says suspect or down, or describes a previous process.
+        // Only the receiver can refute that row.
         if let Some(row) = self.members.get(&to)
             && (row.update.state != MemberState::Up
                 || row.process != (row.update.uuid, row.update.boot))
@@ -112,7 +111,7 @@ impl Gossip {
             updates.push(row.update);
         }
         let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
-        // The updates about this node and about the receiver take no room.
+        // Fetch two extra updates, because the loop skips those about this node and the receiver.
         for (sent, node) in self.broadcasts.least_sent(UPDATES_MAX + 2) {
             if updates.len() >= UPDATES_MAX {
                 break;
@@ -137,7 +136,7 @@ impl Gossip {
         self.outputs.push_back(Output::Send { to, message });
     }
 
-    /// Sends the next page of the membership table to a random neighbour that is not down.
+    /// Sends the next range of the membership table to a random neighbour that is not down.
     pub(super) fn push_sync_range(&mut self, now: Instant) {
         let pause = if self.is_sync_acked {
             self.config.sync_interval
@@ -160,7 +159,7 @@ impl Gossip {
         self.send_with_updates(to, MessageKind::Push { first, last }, updates);
     }
 
-    /// The last member of the page that begins at `first`, and the first member of the next page.
+    /// Returns the last member of the sync range that starts at `first`, and the start of the next range.
     fn sync_range_end(&self, first: NodeId) -> (NodeId, NodeId) {
         let mut rest = self.members.range(first..).skip(SYNC_UPDATES_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
@@ -170,7 +169,7 @@ impl Gossip {
         }
     }
 
-    /// Answers a peer's page of the membership table with the rows for which this node knows a newer state.
+    /// Responds to a range of a peer's membership table with the local rows that are newer.
     pub(super) fn on_sync_push(
         &mut self,
         from: NodeId,
@@ -191,7 +190,7 @@ impl Gossip {
         self.send_with_updates(from, MessageKind::Pull, newer_updates);
     }
 
-    /// Records that a peer has answered this node's last page of membership rows.
+    /// Records that a peer has responded to the last membership table sync.
     pub(super) fn on_sync_reply(&mut self, now: Instant) {
         if !self.is_sync_acked {
             self.is_sync_acked = true;

@@ -1,12 +1,12 @@
-//! Decides with which members a node of a large cluster talks while it is idle: its *neighbours*.
+//! Chooses a node's *neighbours*: the few members of a large cluster that it probes even when idle.
 //!
-//! The live members are ordered on several circles, each by another hash. A node's neighbours are the members
-//! next to it on each circle. So the relation is symmetric, the number of neighbours is constant, and an
-//! update reaches all members in a logarithmic number of steps (Suresh et al., "Stable and Consistent
-//! Membership at Scale with Rapid", 2018).
+//! The live members are placed on several hash rings, each with a different hash function. A node's
+//! neighbours are its predecessor and successor on each ring. The relation is therefore symmetric, the number
+//! of neighbours is constant, and an update reaches all members in a logarithmic number of steps (Suresh et
+//! al., "Stable and Consistent Membership at Scale with Rapid", 2018).
 //!
-//! One more neighbour, the *visitor*, changes every few seconds, so that any two members meet in the end.
-//! A node also keeps a neighbour in another site until it has measured a round trip to one.
+//! One extra neighbour rotates every few seconds, so that every pair of members eventually communicates. A
+//! node also keeps a neighbour in another site until it has measured a cross-site round trip.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +17,17 @@ use rand_pcg::Pcg64Mcg;
 use super::Gossip;
 use crate::member::MemberState;
 
-/// The next member becomes the visitor after this many probes.
+/// The rotating neighbour advances to the next member after this many probes.
 const PROBES_PER_ROTATION: u32 = 40;
 
 impl Gossip {
-    /// True if this node keeps in touch with a member, also without any requests.
+    /// True if this node probes the member regularly, even when there are no requests.
     #[must_use]
     pub fn is_neighbour(&self, node: NodeId) -> bool {
         self.is_full_mesh() || self.neighbours.contains(&node)
     }
 
-    /// True if all members are neighbours, also those that are down: there are at most `2 * circles + 2`.
+    /// True if the cluster has at most `2 * neighbour_rings + 2` members, which are then all neighbours.
     #[must_use]
     pub fn is_full_mesh(&self) -> bool {
         self.members.len() <= 2 * self.config.neighbour_rings + 1
@@ -66,15 +66,15 @@ impl Gossip {
         self.are_neighbours_stale = false;
     }
 
-    /// Returns a live member of another site, unless the round trip to one is known. Without that, timeouts
-    /// and backoffs are those of a single site.
+    /// Returns a live member of another site to ping, unless a cross-site round-trip time is already known.
+    /// Until one is measured, timeouts and backoffs assume the latency of a single site.
     fn remote_member_to_measure(&self, live: &[NodeId]) -> Option<NodeId> {
         let remote = || {
             live.iter()
                 .filter(|node| self.remote_site_members.contains(node))
         };
         let is_unknown = remote().all(|node| self.members[node].rtt.round_trip().is_zero());
-        // The visitor changes, so a member behind a broken link is not the choice for ever.
+        // Choose relative to the rotating neighbour, so that an unreachable member is not chosen forever.
         let next =
             remote().min_by_key(|node| node.get().wrapping_sub(self.rotating_neighbour.get()));
         next.copied().filter(|_| is_unknown)
@@ -84,7 +84,7 @@ impl Gossip {
         self.probe_round % PROBES_PER_ROTATION == PROBES_PER_ROTATION - 1
     }
 
-    /// Returns the neighbours whose state is `predicate`.
+    /// Returns the neighbours whose state satisfies `predicate`.
     pub(super) fn neighbours_in_state(
         &self,
         predicate: impl Fn(MemberState) -> bool,
@@ -99,7 +99,7 @@ impl Gossip {
     }
 }
 
-/// Returns the place of a member on a circle.
+/// Returns a member's position on one of the hash rings that determine neighbours.
 fn ring_position(ring: usize, node: NodeId) -> u64 {
     let salt = (ring as u64) << 48;
     Pcg64Mcg::seed_from_u64(node.get() ^ salt).random()

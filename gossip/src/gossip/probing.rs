@@ -1,7 +1,7 @@
-//! Decides which member is probed, when, and what a missing answer means.
+//! Schedules SWIM probes, and handles their acks and timeouts.
 //!
-//! The cause of a missing answer may be local. So this process first suspects itself, and lengthens
-//! its timeouts, if it was paused or if even the members that it asked to ping do not reply.
+//! A missing ack may have a local cause. This process therefore lengthens its own timeouts if it was paused,
+//! or if the helpers of an indirect probe do not respond either.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     time::Instant,
 };
 
-/// The maximum number of indirect pings that this node runs at once on behalf of other members.
+/// The maximum number of indirect pings that this node runs concurrently on behalf of other members.
 const RELAYS_MAX: usize = 64;
 
 impl Gossip {
@@ -79,8 +79,8 @@ impl Gossip {
             return;
         }
         self.sequence += 1;
-        // If the target stays silent, the asking member must hear that (a nack) before its own probe
-        // ends, one probe interval after it began.
+        // If the target does not respond, the nack must reach the requester before the requester's probe
+        // expires, which is one probe interval after it began.
         let config = &self.config;
         let probe_timeout = config.probe_interval.saturating_sub(config.probe_timeout);
         let relay = RelayedPing {
@@ -140,8 +140,8 @@ impl Gossip {
         }
     }
 
-    /// Handles an unanswered probe. After a member's first miss, returns the member so that it is
-    /// probed again. After the second miss, suspects it.
+    /// Handles a probe that got no ack. After the first miss, returns the member so that it is probed again.
+    /// After the second miss, marks the member as suspect.
     pub(super) fn on_probe_timeout(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
         let target = probe.target;
         // If no other member was asked to ping the target, the fault may be ours. Count that as one
@@ -166,7 +166,7 @@ impl Gossip {
             ..row.update
         };
         self.apply_update(now, update);
-        // Ping the suspect at once: only the suspect itself can refute the suspicion.
+        // Ping the suspect immediately: only the suspect itself can refute the suspicion.
         self.sequence += 1;
         self.send(target, MessageKind::Ping(self.sequence));
         None
@@ -192,8 +192,8 @@ impl Gossip {
         }
     }
 
-    /// Postpones all deadlines if this process was paused. Answers may be waiting unread, and
-    /// suspects could not refute while nobody read their messages.
+    /// Postpones all deadlines if this process was paused, because acks and refutations may have arrived
+    /// during the pause and still be unread.
     pub(super) fn compensate_for_pause(&mut self, now: Instant) {
         let late = now.since(self.poll_timeout());
         if self.config.health_score_max == 0 || late < self.config.probe_timeout {
@@ -248,7 +248,7 @@ impl Gossip {
     fn choose_indirect_probers(&mut self, target: NodeId) -> Vec<NodeId> {
         let mut up = self.neighbours_in_state(|state| state == MemberState::Up);
         up.retain(|node| *node != target);
-        // The nack of a distant helper would come too late, and this process would blame itself.
+        // Prefer local helpers. A nack from another site would arrive late, and degrade our health score.
         if up
             .iter()
             .any(|node| !self.remote_site_members.contains(node))

@@ -1,7 +1,7 @@
-//! The facts that a node knows of its cluster: time, ring, buckets, members, and where they are.
+//! A node's view of its cluster: the time, ring, buckets, members and their addresses.
 //!
-//! All parts of a node read the facts, and only `node.rs` changes them. Beside them are the
-//! estimates of the clocks and latencies of peers, which `context` and `request` update.
+//! All components read this state, but only `node` changes it. The exceptions are the estimates of peers'
+//! clocks and latencies, which `runtime::context` and `serve` update.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -53,27 +53,27 @@ pub mod pending_members;
 pub mod unopenable_store;
 mod version_floors;
 
-/// The fewest members with which a site works alone. In a smaller site, no majority could outvote a node with
-/// a wrong clock or an outdated data directory.
+/// The minimum size of a site that can operate while cut off from the others. In a smaller site, no majority
+/// could outvote a node with a wrong clock or an outdated data directory.
 const SITE_MEMBERS_MIN: usize = 3;
-/// The address that clients get for a removed member while its data still moves. Nobody can dial it.
+/// An unusable address, given to clients for a removed member that is still listed in the old ring.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
-/// The observations from which `health` derives conditions.
+/// The observations from which the `health` module derives each node's health conditions.
 #[derive(Debug, Default)]
 pub(crate) struct HealthObservations {
     /// The conditions of this node that the server has observed.
     pub(crate) host_conditions: Vec<NodeCondition>,
-    /// The obstacle in the last progress report of each peer that has one. It outlasts the epoch of the
-    /// report, because a node whose disk hangs cannot adopt the next one.
+    /// For each peer, the last reported condition that blocks ring changes. Entries survive epoch changes,
+    /// because a node whose disk hangs cannot adopt the next epoch.
     peer_blockers: LiteMap<NodeId, ConditionKind>,
-    /// When each dead member last asked to join, which is its only sign of life.
+    /// When each member that was removed as dead last requested to join, which shows that it still runs.
     removed_last_seen: LiteMap<NodeId, Instant>,
     /// When each member last reported that its store cannot be opened, and its message.
     unopenable_stores: LiteMap<NodeId, (Instant, String)>,
 }
 
-/// The facts that all parts of a node read. Only `node.rs` changes them.
+/// The cluster state that all components of a node read. Only the `node` module changes it.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) me: NodeId,
@@ -84,9 +84,9 @@ pub(crate) struct Cluster {
     pub(crate) id: u128,
     pub(crate) name: String,
     pub(crate) context_key: ContextKey,
-    /// The ring with which the cluster was founded.
+    /// The ring with which the cluster was bootstrapped.
     pub(crate) initial_ring: Arc<Ring>,
-    /// The cluster configuration in force.
+    /// The current cluster configuration.
     pub(crate) config: Arc<ClusterConfig>,
     /// The ring whose owners serve reads. During a ring change, first the old ring and then the new.
     pub(crate) ring: Arc<Ring>,
@@ -100,9 +100,9 @@ pub(crate) struct Cluster {
     pub(crate) pending_members: LiteMap<NodeId, PendingMember>,
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
-    /// The nodes that may only ask to join; see `admission`.
+    /// The nodes from which only join requests are accepted; see `admission`.
     unadmitted: BTreeSet<NodeId>,
-    /// Addresses of members that have moved, and nodes that were forgotten.
+    /// The changed addresses of members, and the nodes that an operator has removed.
     pub(crate) addresses: AddressBook,
     pub(crate) gossip: Gossip,
     pub(crate) heartbeats: Heartbeats,
@@ -116,12 +116,12 @@ pub(crate) struct Cluster {
     pub(crate) stopping_since: Option<Instant>,
     pub(crate) host_status: HostStatus,
     pub(crate) health: HealthObservations,
-    /// The key ranges in which the store may lack records, because it has dropped damaged blocks. Sorted.
+    /// The key ranges in which the store may lack records because it dropped corrupt blocks. Sorted.
     pub(crate) gaps: Vec<Gap>,
 }
 
 impl Cluster {
-    /// Returns the facts at the start of a node. `seed` decides which peers gossip probes.
+    /// Creates the cluster state at startup. `seed` determines which peers gossip probes.
     ///
     /// # Errors
     ///
@@ -174,12 +174,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Returns the cluster version, which opens the gates of [`crate::model::format_gate`].
+    /// Returns the cluster version, which determines the formats allowed by [`crate::model::format_gate`].
     pub(crate) fn version(&self) -> ClusterVersion {
         self.config.version
     }
 
-    /// Tells gossip which members are in other sites.
+    /// Updates gossip's list of the members in other sites.
     fn update_remote_members(&mut self) {
         let mut distant = self.config.members_of_both_rings();
         distant.retain(|node| self.is_in_remote_site(*node));
@@ -218,15 +218,15 @@ impl Cluster {
         self.has_several_sites() && self.site_of(node) != self.site()
     }
 
-    /// Returns the longest round trip to those of `nodes` that are in other sites; zero if none is.
+    /// Returns the longest round-trip time to any of `nodes` in a remote site; zero if all are local.
     pub(crate) fn round_trip_to_remote(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
         let remote = nodes.filter(|node| self.is_in_remote_site(*node));
         let round_trips = remote.map(|node| self.gossip.round_trip(node));
         round_trips.max().unwrap_or_default()
     }
 
-    /// True if the members for which `counts` holds are a majority of this node's site, and that site can
-    /// work alone: the ring has others, and it has three members or more.
+    /// True if a majority of this site's members satisfy `counts`. Always false unless the ring has several
+    /// sites and this one is large enough to operate alone (`SITE_MEMBERS_MIN`).
     pub(crate) fn is_majority_of_site(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let members = self.ring.members_in(self.site()).map(|member| member.id);
         self.ring.has_several_sites() && {
@@ -243,7 +243,7 @@ impl Cluster {
         AccessTable::of_config(config).map(drop)
     }
 
-    /// Puts a [readable](Self::check_readable) configuration into force, and returns the previous one.
+    /// Switches to `config`, which must be [readable](Self::check_readable). Returns the previous one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,
@@ -265,20 +265,19 @@ impl Cluster {
         before
     }
 
-    /// Returns the depth of the Merkle trees. It follows from the configuration, so nodes with the same epoch
-    /// agree on it. This visits all members.
+    /// Returns the depth of the Merkle trees, in O(members) time. The depth is derived from the
+    /// configuration, so nodes with the same epoch agree on it.
     pub(crate) fn tree_depth(&self) -> Depth {
         let of =
             |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_depth_thresholds);
         of(&self.ring).min(self.second_ring.as_deref().map_or(Depth::MAX, of))
     }
 
-    /// Handles gossip of another node.
     pub(crate) fn handle_gossip(&mut self, from: NodeId, message: GossipMessage) {
         self.gossip.handle_message(self.now.mono, from, message);
     }
 
-    /// Records what only the server can observe, such as free disk space.
+    /// Records the host status that the server has observed, such as free disk space.
     pub(crate) fn set_host_status(&mut self, out: &mut Outbox, host_status: HostStatus) {
         if host_status.disk_low && !self.host_status.disk_low {
             out.event(Event::Rejected {
@@ -288,7 +287,7 @@ impl Cluster {
         self.host_status = host_status;
     }
 
-    /// Begins to shut down. Returns the instant from which all requests are refused.
+    /// Begins the shutdown. Returns the instant from which all requests are rejected.
     pub(crate) fn begin_shutdown(&mut self) -> Instant {
         let since = self.drained_since.unwrap_or(self.now.mono);
         self.stopping_since = Some(since);
@@ -311,9 +310,9 @@ impl Cluster {
 
     /// True if this node's copies of records may count towards a quorum in state `lifecycle`.
     ///
-    /// They do not count until the other members have checked that its data directory is not
-    /// outdated. In a rebuild, they count only once the members have agreed to write off the old
-    /// data directory. Records merged before that agreement are set aside (quarantined).
+    /// The copies do not count until the other members have verified that the data directory is up to date.
+    /// In a rebuild, they count only once the members have declared the old directory lost. Records merged
+    /// before that declaration are quarantined.
     pub(crate) fn may_count_for_quorum(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
             Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
@@ -358,32 +357,32 @@ impl Cluster {
         self.now.mono + timeout.min(self.limits.timeout_max)
     }
 
-    /// True unless `node` has stopped answering this node's heartbeats. Requests are routed to the
-    /// nodes for which this is true.
+    /// True unless `node` has stopped responding to this node's heartbeats. Requests are routed to reachable
+    /// nodes.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.heartbeats.reaches(node)
     }
 
-    /// True if the cluster has so many members that a message from each to each would be a burden.
+    /// True if the cluster has too many members for all-to-all messages.
     pub(crate) fn is_large(&self) -> bool {
         self.config.voters.len() > self.limits.small_cluster_peers + 1
     }
 
-    /// True if this node tells a peer its news unasked: any peer, but in a large cluster only a neighbour.
+    /// True if this node pushes state changes to `node`. A large cluster pushes only to gossip neighbours.
     pub(crate) fn pushes_updates_to(&self, node: NodeId) -> bool {
         !self.is_large() || self.gossip.is_neighbour(node)
     }
 
-    /// Returns the members of the ring that this node does not reach. That is all of them if it has lost all
-    /// its neighbours.
+    /// Returns the unreachable members of the ring. If this node is isolated from all its gossip neighbours,
+    /// every other member counts as unreachable.
     pub(crate) fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         let is_alone = self.heartbeats.is_isolated();
         members.filter(move |node| !self.reaches(*node) || (is_alone && *node != self.me))
     }
 
-    /// True if this node reaches more than half of the ring's members, or of a site that can work alone. It
-    /// reaches itself.
+    /// True if this node reaches a majority of the ring, or of its own site if that can operate alone. The
+    /// node counts itself.
     pub(crate) fn reaches_majority(&self) -> bool {
         let unreachable: Vec<NodeId> = self.unreachable_members().collect();
         2 * unreachable.len() < self.ring.members().len()
@@ -411,7 +410,7 @@ impl Cluster {
             .on_timeout(out, self.now.mono, &peers, &self.gossip, is_large);
     }
 
-    /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
+    /// True unless the node is unadmitted or gossip reports it down. A node that is up may be unreachable.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.me
             || (self.gossip.state(node) != Some(MemberState::Down) && !self.is_unadmitted(node))
@@ -483,7 +482,7 @@ impl Cluster {
         }
     }
 
-    /// Returns another site among those of `replicas`, in which this node reaches none of them.
+    /// Returns a remote site in which all of `replicas` are unreachable, if there is one.
     fn unreachable_site(&self, replicas: &[NodeId]) -> Option<&str> {
         let remote = replicas
             .iter()
@@ -531,7 +530,7 @@ impl Cluster {
         } else {
             (None, String::new())
         };
-        // A coordinator alone, or the sum of several sites' quorums, is not what the caller has set.
+        // Name the option only if `needed` is its value, not the coordinator alone or a sum over sites.
         let is_one_site =
             (replicas.iter()).all(|node| self.site_of(*node) == self.site_of(replicas[0]));
         let needed = if needed > 1 && is_one_site {

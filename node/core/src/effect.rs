@@ -1,6 +1,6 @@
-//! What the parts of a node can cause: messages, replies, store commands and events.
+//! The effects that a node's components produce: messages, replies, store commands and events.
 //!
-//! A part never acts by itself. It queues an effect in the `outbox`, and the node hands it to the server.
+//! Components do no I/O. They queue effects in the `outbox`, and the node passes these to the server.
 
 pub mod activity;
 pub mod api;

@@ -22,27 +22,27 @@
 //!
 //! ```
 //! use quorate_core::model::versions::{
-//!     Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate,
+//!     ApplyOutcome, DotAllocator, OpId, VersionSet, VersionWrite, coordinate,
 //! };
 //! use quorate_ring::NodeUuid;
 //!
 //! /// Writes `value` on behalf of a client that has read `state`.
-//! fn put(node: &mut Minter, state: &VersionSet, id: u128, value: &'static str) -> VersionSet {
+//! fn put(node: &mut DotAllocator, state: &VersionSet, id: u128, value: &'static str) -> VersionSet {
 //!     let write = VersionWrite {
 //!         op: OpId { principal: 1, id },
 //!         context: state.context(),
 //!         value: Some(value.into()),
 //!         // ...
 //! #       request_hash: 1, content_type: None, written_at_ms: 1, sent_ms: None,
-//! #       expires_at_ms: None, stamp: None, repeated: false, now_ms: 1,
+//! #       expires_at_ms: None, timestamp: None, retry: Default::default(), now_ms: 1,
 //!     };
 //!     match coordinate(Some(state), node, write) {
-//!         Coordinated::Minted { version_set, .. } => version_set,
+//!         ApplyOutcome::NewVersion { version_set, .. } => version_set,
 //!         other => panic!("no version was created: {other:?}"),
 //!     }
 //! }
 //!
-//! let [mut a, mut b] = [1, 2].map(|uuid| Minter::new(NodeUuid::new(uuid), 1, 100));
+//! let [mut a, mut b] = [1, 2].map(|uuid| DotAllocator::new(NodeUuid::new(uuid), 1, 100));
 //! let mut on_a = put(&mut a, &VersionSet::new(), 1, "milk");
 //! let mut on_b = put(&mut b, &VersionSet::new(), 2, "eggs");
 //! on_a.merge(&on_b)?;
@@ -63,9 +63,9 @@
 //! 5. A write is acknowledged after a completed sync on that replica (with `durability = "sync"`).
 //! 6. Messages may be lost, duplicated, delayed or reordered without harm.
 //! 7. Formats on the wire and on disk carry a version and have golden tests.
-//! 8. An assertion stands where going on would damage data, and the server aborts if one fails. It checks
-//!    only the node's own state: bad input from a client, a peer or the disk is an error. Costly checks are
-//!    `debug_assert!`.
+//! 8. Assertions guard the places where continuing would corrupt data, and the server aborts if one fails.
+//!    They check only the node's own state: bad input from a client, a peer or the disk returns an error.
+//!    Expensive checks use `debug_assert!`.
 
 pub mod cluster;
 pub mod effect;

@@ -1,12 +1,12 @@
 //! Declares every message between nodes.
 //!
-//! Any message may be lost, duplicated, delayed or reordered without harm: each reply names its
-//! request, and each change is a merge. The types here are plain data.
+//! Any message may be lost, duplicated, delayed or reordered without harm: each reply carries the id of its
+//! request, and each change is an idempotent merge. The types here are plain data.
 //!
-//! Serde derives the bytes from the declarations, so the names of variants and fields are part of
-//! the protocol. A reader skips fields that it does not know, and drops a message with an unknown
-//! variant. A field that is added after a release needs `#[serde(default)]`. In a [`batch`], the most
-//! frequent messages go without the names of their fields.
+//! Serde derives the encoding from the declarations, so the serialized names of variants and fields are part
+//! of the protocol. A receiver skips unknown fields, and drops a message with an unknown variant. A field
+//! that is added after a release needs `#[serde(default)]`. In a [`batch`], the most frequent messages are
+//! encoded without field names.
 
 pub mod anti_entropy;
 pub mod batch;
@@ -66,10 +66,10 @@ pub enum ClientProtocol {
     Redis,
 }
 
-/// The `HOST:DEFAULT_PORT` at which a node serves each protocol.
+/// The `HOST:PORT` at which a node serves each protocol.
 pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
 
-/// A [`Message::Replicate`] that one owner passes on to the others of its site. Each answers the coordinator.
+/// A [`Message::Replicate`] that one owner relays within its site. Each owner responds to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relay {
     /// The node that coordinates the write.
@@ -77,7 +77,7 @@ pub struct Relay {
     /// The owners to which the receiver passes the message on.
     #[serde(rename = "onward")]
     pub forward_to: Vec<NodeId>,
-    /// As in `Replicate`.
+    /// The request's id, which [`Message::Replicated`] repeats.
     pub id: RpcId,
     /// The epoch of the coordinator's cluster configuration.
     pub epoch: RingEpoch,
@@ -116,14 +116,14 @@ impl Relay {
 pub enum Message {
     /// Asks a node of the key's preference list to coordinate a put or delete.
     Forward(ForwardRequest),
-    /// The answer to a forwarded request.
+    /// The response to a forwarded request.
     Forwarded {
-        /// The id of the [`Message::Forward`] request that this answers.
+        /// The id of the [`Message::Forward`] request.
         id: RpcId,
         /// The response for the client.
         response: Response,
     },
-    /// Asks a replica to merge a record and to answer when it is durable.
+    /// Asks a replica to merge a record and to respond when it is durable.
     Replicate {
         /// The request's id, which [`Message::Replicated`] repeats.
         id: RpcId,
@@ -138,19 +138,19 @@ pub enum Message {
     },
     /// A `Replicate` for the owners of another site.
     Relay(Box<Relay>),
-    /// The answer to a `Replicate`.
+    /// The response to a `Replicate`.
     Replicated {
-        /// The id of the [`Message::Replicate`] request that this answers.
+        /// The id of the [`Message::Replicate`] request.
         id: RpcId,
         /// Whether the record is stored, and how durably.
         verdict: WriteAck,
     },
-    /// The answer to a `Replicate` or an `Accept` with a delta whose base the replica does not include.
-    /// Nothing was stored. It asks for the whole record.
+    /// Rejects the delta in a `Replicate` or an `Accept`, because the replica lacks the state that it builds
+    /// on. Nothing was stored, and the coordinator must send the whole record.
     BaseMissing {
-        /// From the request.
+        /// The id of the request.
         id: RpcId,
-        /// The record's key. The write may have ended when this answer arrives.
+        /// The record's key. The write may have ended when this response arrives.
         key: RecordKey,
     },
     /// Asks a replica for its record of a key.
@@ -159,14 +159,14 @@ pub enum Message {
         id: RpcId,
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The key, and what the reply may leave out.
+        /// The key, and the conditions under which the reply may omit the values.
         request: Fetch,
     },
-    /// The answer to a `Fetch`.
+    /// The response to a `Fetch`.
     Fetched {
-        /// The id of the [`Message::Fetch`] request that this answers.
+        /// The id of the [`Message::Fetch`] request.
         id: RpcId,
-        /// What the replica holds.
+        /// The replica's record, or its absence.
         reply: FetchReply,
     },
     /// Asks for one page of a range of the receiver's store.
@@ -175,37 +175,37 @@ pub enum Message {
         id: RpcId,
         /// The sender's ring epoch.
         epoch: RingEpoch,
-        /// What is read.
+        /// The range, and the kind of rows to return.
         request: Box<ReadRange>,
     },
-    /// The answer to a `ReadRange`.
+    /// The response to a `ReadRange`.
     RangePage {
-        /// From the request.
+        /// The id of the request.
         id: RpcId,
         /// The page, or why there is none.
         page: Box<Result<RangePage, PageRejection>>,
     },
-    /// Names index entries whose records did not have the term when a query read them. There is no answer.
+    /// Reports secondary index entries that a query found not to match their records. Has no response.
     #[serde(rename = "StaleEntries")]
     StaleIndexEntries {
         /// The store keys of the entries.
         entries: Vec<Bytes>,
     },
-    /// Asks for a `Notify` at the next change of some records.
+    /// Subscribes to a single `Notify`, sent when one of the given records next changes.
     Watch {
         /// The request's id, which [`Message::Watching`] and [`Message::Notify`] repeat.
         id: RpcId,
-        /// The records.
+        /// The records to watch.
         request: WatchRequest,
     },
     /// Confirms a `Watch`.
     Watching {
-        /// From the request.
+        /// The id of the request.
         id: RpcId,
     },
     /// Says that a watched record may have changed. This ends the watch.
     Notify {
-        /// From the `Watch` or `ReadRange` that began the watch.
+        /// The id of the `Watch` or `ReadRange` that began the watch.
         id: RpcId,
     },
     /// Asks a node for its status.
@@ -213,55 +213,55 @@ pub enum Message {
         /// The request's id, which [`Message::StatusReport`] repeats.
         id: RpcId,
     },
-    /// The answer to a `Status`.
+    /// The response to a `Status`.
     StatusReport {
-        /// The id of the [`Message::Status`] request that this answers.
+        /// The id of the [`Message::Status`] request.
         id: RpcId,
-        /// The answering node's status, as one row in the output of the `cluster status` command.
+        /// The responding node's status, as one row in the output of the `cluster status` command.
         status: Box<NodeStatus>,
     },
     /// Compares replicas by their Merkle trees.
     Tree {
-        /// The request's id, which the answer repeats.
+        /// The request's id, which the response repeats.
         id: RpcId,
-        /// The request or answer.
+        /// The request or response.
         body: TreeMessage,
     },
     /// Stores and delivers hints for replicas that are down.
     Hint {
-        /// The request's id, which the answer repeats.
+        /// The request's id, which the response repeats.
         id: RpcId,
-        /// The request or answer.
+        /// The request or response.
         body: HintMessage,
     },
-    /// Hands off a record to one of its owners.
+    /// Hands off a batch of records to one of their owners.
     Handoff {
         /// The id of the request.
         id: RpcId,
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The record.
+        /// The records.
         request: Handoff,
     },
     /// The reply to [`Message::Handoff`].
     Receipt {
         /// The id of the request.
         id: RpcId,
-        /// What the owner has on disk.
+        /// For each record, whether the owner has stored it durably.
         reply: HandoffReceipt,
     },
     /// Controls a node's maintenance: scrub, compaction, quarantine, drain.
     Maintenance {
-        /// The request's id, which the answer repeats.
+        /// The request's id, which the response repeats.
         id: RpcId,
-        /// The request or answer.
+        /// The request or response.
         body: MaintenanceMessage,
     },
     /// Agrees on garbage collection of tombstones.
     Gc {
-        /// The request's id, which the answer repeats; zero if the message needs no answer.
+        /// The request's id, which the response repeats; zero if the message needs no response.
         id: RpcId,
-        /// The request or answer.
+        /// The request or response.
         body: GcMessage,
     },
     /// A Paxos request about a key of a strongly consistent bucket.
@@ -273,25 +273,25 @@ pub enum Message {
         /// The request of phase 1 or 2.
         request: StrongRequest,
     },
-    /// The answer to a `Strong`.
+    /// The response to a `Strong`.
     StrongVoted {
-        /// The id of the [`Message::Strong`] request that this answers.
+        /// The id of the [`Message::Strong`] request.
         id: RpcId,
         /// The acceptor's vote.
         vote: StrongVote,
     },
     /// Agrees on ring changes and carries them out.
     Ring {
-        /// Identifies a request; zero if the message needs no answer.
+        /// Identifies a request; zero if the message needs no response.
         id: RpcId,
-        /// The request or answer.
+        /// The request or response.
         message: RingMessage,
     },
     /// Lists the pending members that the sender knows: nodes that have joined but are not in the
     /// ring.
     Members {
         /// The nodes that have joined but are not in the ring, encoded by
-        /// `cluster::pending::records_to_bytes`.
+        /// `cluster::pending_members::records_to_bytes`.
         members: Bytes,
     },
     /// Announces the sender's process and data directory. It is the first message of a process, and
@@ -307,9 +307,9 @@ pub enum Message {
         #[serde(rename = "heard")]
         peer_incarnations: Vec<KnownIncarnation>,
     },
-    /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
+    /// The response to an `Announce`, sent once the responding node has stored the announcement durably.
     Announced(AnnounceResponse),
-    /// Asks for an answer, to find out whether the sender reaches the receiver.
+    /// Probes whether the receiver is reachable from the sender.
     Heartbeat {
         /// The heartbeat's id, which [`Message::HeartbeatResponse`] repeats.
         id: RpcId,
@@ -317,12 +317,12 @@ pub enum Message {
         #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
         addresses: ClientAddresses,
     },
-    /// The answer to a `Heartbeat`.
+    /// The response to a `Heartbeat`.
     #[serde(rename = "HeartbeatAnswer")]
     HeartbeatResponse {
-        /// The id of the [`Message::Heartbeat`] that this answers.
+        /// The id of the [`Message::Heartbeat`].
         id: RpcId,
-        /// The node's wall clock in unix milliseconds.
+        /// The node's wall clock in Unix milliseconds.
         wall_ms: u64,
         /// Where the sender serves clients now.
         #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
@@ -336,7 +336,7 @@ pub enum Message {
         /// The note, in the server's format.
         note: Bytes,
     },
-    /// The sender's load in one second. The server sends and receives it, at most once; the core ignores it.
+    /// One second of request statistics. The server sends and receives it, at most once; the core ignores it.
     Load(Box<LoadReport>),
     /// Asks a replica which keys it lacks.
     FindAbsent {
@@ -356,34 +356,34 @@ pub enum Message {
     },
 }
 
-/// The requests of clients that one node has answered in one second.
+/// Statistics of the client requests that one node completed in one second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadReport {
     /// The second, in Unix time by the cluster's clock.
     pub second: u64,
-    /// Gets.
+    /// Number of gets.
     pub reads: u32,
-    /// Puts and deletes.
+    /// Number of puts and deletes.
     pub writes: u32,
     /// Listings, queries, waits, and pages of feeds.
     #[serde(rename = "others")]
     pub other_requests: u32,
-    /// Requests that ended with an error of the cluster.
+    /// Number of requests that failed with a server error.
     pub failed: u32,
-    /// Requests that ended with an error of the caller.
+    /// Number of requests that were rejected with a client error.
     #[serde(rename = "refused")]
     pub rejected: u32,
-    /// The durations of the reads without an error: pairs of a histogram's bin and its count.
+    /// Latency histogram of successful reads, as (bin, count) pairs.
     pub read_times: Vec<(u8, u32)>,
-    /// The same for writes.
+    /// Latency histogram of successful writes, as (bin, count) pairs.
     pub write_times: Vec<(u8, u32)>,
-    /// True if somebody looks at the sender's dashboard, so that it wants the reports of all nodes.
+    /// True if the sender's dashboard is open, in which case it needs the reports of all nodes.
     #[serde(rename = "is_watching")]
     pub is_dashboard_open: bool,
 }
 
-/// A client's write that another node has passed on.
+/// A client's write that another node has forwarded for coordination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardRequest {
     /// The request's id, which [`Message::Forwarded`] repeats.
@@ -393,12 +393,11 @@ pub struct ForwardRequest {
     /// Time left until the client's deadline.
     #[serde(rename = "budget")]
     pub time_left: Duration,
-    /// The bucket that the write's name stands for at the sender.
+    /// The id to which the sender resolved the write's bucket name.
     pub bucket: BucketId,
     /// The write; a delete if it has no value.
     pub write: WriteRequest,
-    /// True if the receiver should coordinate as a fallback for a replica that is down or
-    /// silent.
+    /// True if the receiver should coordinate as a fallback for a replica that is down or unresponsive.
     pub is_fallback: bool,
     /// The sender's GC epoch. If the receiver's is higher, this write may already have been applied, and its
     /// key deleted and garbage-collected since.
@@ -408,7 +407,7 @@ pub struct ForwardRequest {
     pub trace: Option<Box<TraceParent>>,
 }
 
-/// A member's answer to an `Announce`: whether the announced process may use its data directory.
+/// A member's response to an `Announce`: whether the announced process may use its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnounceResponse {
     /// The announced data directory.
@@ -421,9 +420,9 @@ pub struct AnnounceResponse {
     /// Whether the process may continue under the data directory's UUID.
     #[serde(rename = "opinion")]
     pub verdict: DirectoryVerdict,
-    /// The epoch of the answering node's cluster configuration.
+    /// The epoch of the responding node's cluster configuration.
     pub epoch: RingEpoch,
-    /// True if the data of the node that answers counts towards read quorums.
+    /// True if the data of the responding node counts towards read quorums.
     #[serde(rename = "counts")]
     pub counts_for_reads: bool,
 }

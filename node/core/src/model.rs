@@ -1,4 +1,4 @@
-//! The data model: keys, versions, quorums and limits. Plain values and their laws, without a node.
+//! The data model: keys, versions, quorums and limits. Plain values and functions, independent of any node.
 
 pub mod format_gate;
 pub mod gc_epoch;

@@ -1,7 +1,7 @@
 //! A node of the cluster: its inputs and outputs.
 //!
-//! The node does no IO, never awaits and reads no clock. It decides no protocol either: it routes each input
-//! to one of its `components`, and then `internal_queues` passes on what the parts have queued for each other.
+//! The node does no I/O, never awaits and reads no clock. This module has no protocol logic: it routes each
+//! input to one of the `components`, and `internal_queues` then delivers the work they queue for each other.
 //!
 //! | input | routed in |
 //! |---|---|
@@ -10,8 +10,8 @@
 //! | a completion of the store | `completions`, and `configuration` if it has stored one |
 //! | the time | `timer` |
 //!
-//! The server runs all this under one lock. So an input finds what it concerns through an index, and does not
-//! visit the other requests, watchers or buckets. A new configuration and a loss of data do concern them all.
+//! The server runs the node under one lock, so an input must use index lookups rather than iterate over all
+//! requests, watchers or buckets. The exceptions are a new configuration and data loss, which affect all.
 
 mod completions;
 mod components;
@@ -60,7 +60,7 @@ pub use crate::{
 /// in the order of their commands. Messages may be lost, duplicated, delayed or reordered.
 #[derive(Debug)]
 pub struct Node {
-    /// The state that all parts use.
+    /// The state shared by all components.
     pub(crate) shared: SharedState,
     pub(crate) components: Components,
 }
@@ -122,7 +122,7 @@ impl Node {
         self.shared.out.activity.finished_traces.pop_front()
     }
 
-    /// Shows a request in `top` and `slow` that the server has answered by itself. No output follows.
+    /// Records, for `top` and `slow`, a request that the server itself has rejected. Produces no output.
     pub fn record_rejection(
         &mut self,
         now: Moment,
@@ -149,7 +149,7 @@ impl Node {
         self.components.drain_queues(&mut self.shared);
     }
 
-    /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
+    /// Handles a message from another node. Messages from unknown and unadmitted nodes are ignored.
     pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
         self.shared.cluster.now = now;
         if !self.shared.cluster.is_known_node(from)
@@ -187,7 +187,7 @@ impl Node {
         self.components.drain_queues(&mut self.shared);
     }
 
-    /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) must be called next; `None` if the store failed.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.components.store_failed {
@@ -226,7 +226,7 @@ impl Node {
         }
     }
 
-    /// Reports the store's gaps: token ranges in which damaged blocks were dropped. Call it before
+    /// Reports the store's gaps: token ranges in which corrupt blocks were dropped. Call it before
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
     pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
@@ -243,7 +243,7 @@ impl Node {
         .then_some(requested)
     }
 
-    /// Tells the node, at startup, its own address and the known nodes outside the ring.
+    /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
     pub fn handle_known_members(&mut self, known: &KnownMembers) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.add_known_members(out, known);
@@ -253,13 +253,13 @@ impl Node {
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.set_own_address(out, known.local_member.clone());
-        // A node outside the ring has only now learnt its site, whose clocks can confirm the time.
+        // A node outside the ring did not know its site until now. That site's clocks can confirm the time.
         self.shared.cx().update_clock_members();
         self.components.drain_queues(&mut self.shared);
     }
 
-    /// Handles the answer to a repeated request to join. `from` must have answered at an address that the
-    /// operator has configured. So a member catches up even if all members that it knew have been replaced.
+    /// Handles the response to a repeated join request, which lets a member catch up even if all members it
+    /// knew have been replaced. `from` must have responded at an address that the operator has configured.
     pub fn handle_join_response(&mut self, now: Moment, from: NodeId, response: &JoinResponse) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
@@ -307,8 +307,8 @@ impl Node {
         Ok(response)
     }
 
-    /// Responds to a node whose store [cannot be opened](crate::cluster::unopenable), with a report on this
-    /// node's data. The cluster status will show `message` for that node.
+    /// Responds to a node whose store [cannot be opened](crate::cluster::unopenable_store), with a report on
+    /// this node's data. The cluster status will show `message` for that node.
     ///
     /// # Errors
     ///
@@ -327,8 +327,8 @@ impl Node {
         })
     }
 
-    /// Starts the shutdown. Returns the instant at which the grace period ends, and all client requests are
-    /// refused as `draining`. If an operator has drained the node before, the period counts from then.
+    /// Starts the shutdown. Returns the end of the grace period, after which all client requests are rejected
+    /// as `draining`. If the node was already draining, the period counts from the start of the drain.
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let rejects_at = self.shared.cluster.begin_shutdown();
@@ -337,12 +337,12 @@ impl Node {
     }
 
     /// Begins or ends draining, and returns true if that is a change. After a grace period, a
-    /// draining node refuses clients' data requests as `draining`. It still serves other nodes.
+    /// draining node rejects clients' data requests as `draining`. It still serves other nodes.
     pub fn set_drained(&mut self, on: bool) -> bool {
         self.components.set_drained(&mut self.shared, on)
     }
 
-    /// Tells the peers where this node serves a protocol, as `HOST:DEFAULT_PORT`, or that it does not now.
+    /// Advertises this node's `HOST:PORT` for a client protocol to its peers. `None` withdraws the address.
     pub fn advertise_address(
         &mut self,
         now: Moment,

@@ -1,6 +1,6 @@
 //! The local replica: every read and modification of this node's records goes through this module.
 //!
-//! Callers submit *jobs*, which run in order for each key (see [`ActiveKey`]). The first job loads the
+//! Callers submit *jobs*, which run in order for each key (see [`ActiveKey`]). The first job reads the
 //! record from the store. Jobs then merge or create versions in memory, and their changes share one
 //! store write. Each new version therefore builds on all earlier jobs without locking or waiting for
 //! the disk. Reads see only durable state, because a power failure could undo anything newer.
@@ -96,7 +96,7 @@ type ByIoId<T> = std::collections::HashMap<IoId, T, FxBuildHasher>;
 pub(crate) struct Replica {
     identity: Identity,
     dot_allocator: DotAllocator,
-    /// The GC epoch of each slot. Incoming records with a lower value are refused, because they could bring
+    /// The GC epoch of each slot. Incoming records with a lower value are rejected, because they could bring
     /// back deleted data.
     pub(crate) gc_epochs: GcEpochs,
     lifecycle: Lifecycle,
@@ -124,9 +124,9 @@ pub(crate) struct Replica {
     pending_reads: ByIoId<BatchedRead>,
     slice: JobSlice,
     pub(crate) range_trackers: RangeTrackers,
-    /// The last write that the store has completed or refused.
+    /// The id of the last write that the store has completed or rejected.
     last_completed_write: IoId,
-    /// The last store command before the latest gap. Reads up to this one may return a lost record.
+    /// The last I/O id issued before the store last lost records. Reads up to this id may be stale.
     last_io_before_gap: IoId,
     pending_write_bytes: usize,
     /// Total bytes of the values from other nodes that wait in queues, over all keys.
@@ -136,8 +136,8 @@ pub(crate) struct Replica {
     job_results: VecDeque<(Caller, Location, JobResult)>,
     corruption_reports: VecDeque<Corruption>,
     corruptions: CorruptionTracker,
-    /// The gaps that are not known to be covered. A strong key's record there may be an outdated copy from a
-    /// transfer, so this node must not vote on it.
+    /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
+    /// an outdated copy from a transfer, so this node must not vote on it.
     pub(crate) non_voting_gaps: Vec<Gap>,
     changes: VecDeque<RecordChange>,
 }
@@ -190,8 +190,8 @@ impl Replica {
         &self.identity
     }
 
-    /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can refuse copies
-    /// that were read before a collection.
+    /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can reject copies
+    /// that were read before a GC round.
     pub(crate) fn gc_epoch(&self, token: u64) -> GcEpoch {
         self.gc_epochs.of_slot(slot_of(token))
     }
@@ -220,22 +220,22 @@ impl Replica {
         self.job_results.pop_front()
     }
 
-    /// Takes the next damaged record that has to be recovered from the other replicas.
+    /// Takes the next corrupt record that has to be recovered from the other replicas.
     pub(crate) fn poll_corruption(&mut self) -> Option<Corruption> {
         self.corruption_reports.pop_front()
     }
 
-    /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
+    /// Returns the id of the known corruption of this key's record, if any.
     pub(crate) fn corruption_id(&self, key: &RecordKey) -> Option<CorruptionId> {
         self.corruptions.id(&key.into())
     }
 
-    /// Stops tracking the keys that only this gap made unreadable.
+    /// Stops tracking the keys that were unreadable only because they lay in this lost token range.
     pub(crate) fn on_gap_closed(&mut self, gap: Gap) {
         self.corruptions.on_gap_closed(gap);
     }
 
-    /// Sets the gaps in which writes no longer wait for a recovery. They must contain no strong keys.
+    /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.
     pub(crate) fn set_unrecoverable(&mut self, gaps: Vec<Gap>) {
         self.corruptions.unrecoverable = gaps;
     }
@@ -245,17 +245,17 @@ impl Replica {
         self.corruptions.is_unrecoverable(key) && self.corruption_id(key).is_some()
     }
 
-    /// Stops tracking damage to the keys that this node no longer owns.
+    /// Stops tracking corruption of the keys that this node no longer owns.
     pub(crate) fn forget_unowned_corruption(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
         self.corruptions.retain(|key, _| is_owned(key));
     }
 
-    /// Number of damaged records being tracked.
+    /// Number of corrupt records being tracked.
     pub(crate) fn corrupt_record_count(&self) -> usize {
         self.corruptions.len()
     }
 
-    /// Returns a number that changes whenever this node finds a damaged record.
+    /// Returns a number that changes whenever this node finds a corrupt record.
     pub(crate) const fn last_corruption(&self) -> CorruptionId {
         self.corruptions.last_id()
     }
@@ -279,14 +279,14 @@ impl Replica {
             .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
-    /// Begins to watch a range of this node's own records. Scan the range afterwards.
+    /// Starts tracking writes to a range of this node's records. Call this before scanning the range.
     pub(crate) fn track_range(&mut self, keys: StoreRange) -> RangeTracker {
         let active = self.active_durable_states(keys.tokens());
         let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
         self.range_trackers.begin(keys, &in_progress)
     }
 
-    /// True if the key has no job in progress, no cached record and no known damage.
+    /// True if the key has no job in progress, no cached record and no known corruption.
     pub(crate) fn has_no_state_for(&self, key: &RecordKey) -> bool {
         let location = key.into();
         !self.active_keys.contains_key(&location)
@@ -294,7 +294,7 @@ impl Replica {
             && self.corruptions.id(&location).is_none()
     }
 
-    /// Caches that a watch has just proved the key absent, so that its next write needs no read.
+    /// Caches a key's absence, just proved by a range tracker, so that its next write needs no read.
     pub(crate) fn cache_absence(&mut self, key: &RecordKey) {
         self.cache.insert_absence(&key.into());
     }
@@ -305,7 +305,7 @@ impl Replica {
         entry.is_some_and(|entry| !entry.writes.is_empty())
     }
 
-    /// Numbers the Merkle leaves by this depth from now on.
+    /// Changes the depth of the Merkle trees, and recounts the writes in progress per leaf.
     pub(crate) fn set_tree_depth(&mut self, depth: Depth) {
         if self.depth != depth {
             let mut writing = BTreeMap::new();
@@ -380,7 +380,7 @@ impl Replica {
                     .then_some(LocalRecord::Absent)
             });
         match from_cache {
-            // Answer a read of a cached record at once, without creating an `ActiveKey`.
+            // Serve a read of a cached record immediately, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
                 self.extend_epoch_lease(io_ids);
                 self.job_results
@@ -416,25 +416,23 @@ impl Replica {
         }
     }
 
-    /// Refuses a job because a limit is reached.
     pub(crate) fn reject_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
         self.reject_job(caller, location, Rejection::Limit(limit));
     }
 
-    /// Refuses a job for the given reason.
     pub(crate) fn reject_job(&mut self, caller: Caller, location: Location, why: Rejection) {
         self.job_results
             .push_back((caller, location, JobResult::Rejected(why)));
     }
 
-    /// Empties the cache and ends all watches, because the store may have lost records.
+    /// Empties the cache and invalidates all range trackers, because the store may have lost records.
     pub(crate) fn clear_cache(&mut self) {
         self.cache.clear();
         self.range_trackers = RangeTrackers::default();
     }
 
-    /// Stops relying on what the store has held so far. A lost record that still looked stored would never be
-    /// refetched, so this clears the cache, and repeats the reads and writes in progress.
+    /// Handles the loss of records in a corrupt block: clears the cache, and repeats the reads and writes in
+    /// progress. Otherwise a lost record could still appear to be stored, and would never be refetched.
     pub(crate) fn on_gap_opened(&mut self, io_ids: &mut u64) {
         self.clear_cache();
         // The lost records may have had the only trace of this node's latest dots.
@@ -463,7 +461,7 @@ impl Replica {
             Err(_) => LocalRecord::Unreadable,
         };
         if matches!(record_state, LocalRecord::Absent) {
-            // A read from before a gap was closed may have reported this key as damaged.
+            // An earlier read may have reported the key as corrupt because it lay in a since-closed gap.
             self.corruptions.on_recovered(&location);
         }
         if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
@@ -482,7 +480,7 @@ impl Replica {
                 };
                 self.corruptions.on_corruption_found(&corruption);
                 let id = self.corruptions.id(corruption.location());
-                // Report the damage only if no merge that repairs it is queued already.
+                // Report the corruption only if no merge that repairs it is queued already.
                 let recovery = |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
                 if !entry.queue.iter().any(recovery) {
                     self.corruption_reports.push_back(corruption);
@@ -531,8 +529,8 @@ impl Replica {
         }
     }
 
-    /// Performs the queued jobs of a loaded key, and then the `new` one. Writes the record once if any
-    /// job changed it.
+    /// Runs the queued jobs of a key whose record is in memory, and then the `new` job. Writes the record
+    /// once if any job changed it.
     fn run_jobs(
         &mut self,
         io_ids: &mut u64,
@@ -609,7 +607,7 @@ impl Replica {
         self.keep_active_or_cache(location, entry);
     }
 
-    /// Performs one job on a loaded key, and returns what the job's answer has to wait for.
+    /// Runs one job on a record in memory, and returns which write its result has to wait for.
     fn run_job(
         &mut self,
         io_ids: &mut u64,
@@ -621,7 +619,7 @@ impl Replica {
     ) -> JobWait {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
-            // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
+            // These jobs compare with the durable record, so they would miss a pending change. Reject them.
             Job::DeleteIfUnchanged(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
                 JobWait::No
@@ -753,7 +751,7 @@ impl Replica {
                 return JobWait::No;
             }
         };
-        // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
+        // After a merge over a corrupt record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
         let recovers = merge.repairs_corruption.is_some()
             && merge.repairs_corruption == self.corruptions.id(location);

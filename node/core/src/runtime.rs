@@ -1,4 +1,4 @@
-//! What every protocol runs on: the shared context, the table of operations, retries, and the pacing of
+//! Infrastructure for all protocols: the shared context, the operation table, retries, and the throttling of
 //! background work.
 
 pub(crate) mod context;

@@ -58,7 +58,7 @@ pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u6
     row.corrupt = false;
 }
 
-/// Adds the conflicts that [`to_full_version`] has omitted, as far as a frame has room beside the values.
+/// Adds the document conflicts that [`to_full_version`] has omitted, as far as they fit in a response frame.
 pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]) {
     for version in versions
         .iter_mut()
@@ -78,7 +78,7 @@ fn list_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: 
 pub(crate) fn to_client_version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
     // A dot is printed as a UUID, two colons and two short numbers, so 48 bytes are usually enough.
     let mut name = String::with_capacity(48);
-    write!(name, "{dot}").expect("a string takes everything");
+    write!(name, "{dot}").expect("writing to a string cannot fail");
     Version {
         dot: name,
         conflicts: quorate_wire::Conflicts::new(),

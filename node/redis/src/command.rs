@@ -1,11 +1,11 @@
 //! The table of Redis commands, and the steps into which a command is translated.
 //!
-//! All that is known of a command is in its row of [`COMMANDS`]. No other code compares a command's name.
+//! Each command is fully described by its row in [`COMMANDS`]. No other code matches on command names.
 //!
 //! - To add a command on a key's value, write its function in `commands/`, and add its row. Pipelines,
-//!   transactions, scripts, access control and `COMMAND` then know it.
+//!   transactions, scripts, access control and `COMMAND` then support it automatically.
 //! - A command that needs the connection or the cluster gets a row, and a variant of [`ServerCommand`] or
-//!   [`KeyspaceCommand`]. The compiler then asks for its arm in the server.
+//!   [`KeyspaceCommand`]. The compiler then reports the missing match arm in the server.
 
 mod blocking;
 mod handler;

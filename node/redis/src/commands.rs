@@ -1,5 +1,5 @@
-//! Commands on one key, and what they share. Each command is a function that takes the state of the key
-//! and the arguments after the key, and returns its reply.
+//! The single-key Redis commands and their helpers. Each command is a function that takes the key's state and
+//! the arguments after the key, and returns a reply.
 #![expect(
     clippy::unnecessary_wraps,
     reason = "all commands have the same signature"
@@ -28,32 +28,32 @@ pub(crate) type Args<'a> = &'a [Bytes];
 pub(crate) type CmdResult = Result<Reply, Reply>;
 pub(crate) type CommandFn = fn(&mut KeyState, Args<'_>, &mut Env) -> CmdResult;
 
-/// The end of the time that a server gives to scripts and transactions.
+/// The time limit that the server sets for a script or transaction.
 pub trait Deadline: Debug + Send + Sync {
-    /// True from the moment when the time is over. A script asks at every step, so this must be cheap.
+    /// True once the deadline has passed. Must be cheap, because scripts poll it at every step.
     fn has_passed(&self) -> bool;
 
-    /// True if work that misses this deadline fails, and gets no longer run.
+    /// True if work that misses this deadline fails, instead of being retried with a longer one.
     fn is_final(&self) -> bool {
         false
     }
 }
 
-/// The time and the random numbers that commands may use.
+/// The environment of a command: time, random numbers and limits.
 #[derive(Debug)]
 pub struct Env {
-    /// The cluster's time in unix milliseconds. None while the node does not know it.
+    /// The cluster time in Unix milliseconds. `None` until the node has synchronized its clock.
     pub time_ms: Option<u64>,
     /// The bucket's time to live for values without an expiry, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// The size of the largest value that the bucket takes, in bytes.
+    /// The bucket's maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// A script or transaction that has not ended by then is undone.
+    /// A script or transaction that is still running at this deadline is rolled back.
     pub deadline: Option<Arc<dyn Deadline>>,
     rng: Pcg64Mcg,
 }
 
-/// Returns the error for a command that needs the cluster's time while the node does not know it.
+/// Returns the error for a command that needs the cluster time before the node has synchronized its clock.
 #[must_use]
 pub fn clock_unsynced() -> Reply {
     let message = "TRYAGAIN this node has not synchronized its clock with a majority of the nodes since it \
@@ -74,12 +74,11 @@ impl Env {
         }
     }
 
-    /// True if there is a deadline, and it has passed.
     pub(crate) fn is_past_deadline(&self) -> bool {
         self.deadline.as_deref().is_some_and(Deadline::has_passed)
     }
 
-    /// Returns the cluster's time, or an error reply while the node does not know it.
+    /// Returns the cluster time, or an error reply if the node's clock is not synchronized yet.
     pub(crate) fn now_ms(&self) -> Result<u64, Reply> {
         self.time_ms.ok_or_else(clock_unsynced)
     }
@@ -120,7 +119,6 @@ pub(crate) fn integer_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
     integer(&args[at])
 }
 
-/// True if the argument is this word, in any case.
 pub(crate) fn is_keyword(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
@@ -135,7 +133,7 @@ pub(crate) fn optional_count(args: &[Bytes]) -> Result<Option<usize>, Reply> {
     Ok(Some(count))
 }
 
-/// Parses an integer.
+/// Parses an integer argument, or returns Redis's error reply.
 pub(crate) fn integer(text: &Bytes) -> Result<i64, Reply> {
     parse_integer(text).ok_or_else(|| Reply::error("value is not an integer or out of range"))
 }
@@ -149,14 +147,14 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
 
 pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
-    // Digits stand for a finite number, so `1e400` is out of range.
+    // Accept an explicit `inf`, but reject a number that overflows, such as `1e400`.
     let is_infinity = |number: &f64| number.is_infinite() && !text.contains(char::is_numeric);
     let number = text.parse().ok();
     number.filter(|number: &f64| number.is_finite() || is_infinity(number))
 }
 
-/// Adds decimal numbers without the errors of binary fractions. `not_a_number` is the error if the
-/// stored value is not a number.
+/// Adds two numbers in decimal arithmetic where possible, to avoid binary rounding errors. `not_a_number` is
+/// the error message if the stored value is not a number.
 pub(crate) fn add_decimals(
     current: Option<&Bytes>,
     by: &Bytes,
@@ -192,8 +190,8 @@ pub(crate) fn wrong_type() -> Reply {
     Reply::Error(message.to_owned())
 }
 
-/// Random elements, as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` choose them: distinct ones, or as
-/// many as wanted with repetitions if the count is negative.
+/// Picks random elements as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` do: up to `count` distinct ones, or
+/// exactly `-count` with repetitions if `count` is negative.
 pub(crate) fn sample<T: Clone>(
     mut items: Vec<T>,
     count: i64,
@@ -227,18 +225,18 @@ pub struct ScanOptions {
     pub cursor: u64,
     /// The glob pattern that the names must match.
     pub pattern: Option<Glob>,
-    /// The wanted size of the page; zero if the client has named none.
+    /// The requested page size (`COUNT`); zero if not given.
     pub count: i64,
-    /// True if the reply has no values.
+    /// True if the reply omits the values (`NOVALUES`).
     pub names_only: bool,
 }
 
 impl ScanOptions {
-    /// Parses the arguments, of which there is at least one.
+    /// Parses the arguments after the key. `args` must not be empty.
     ///
     /// # Errors
     ///
-    /// If the cursor is no number, or an option is unknown or invalid.
+    /// If the cursor is not a number, or an option is unknown or invalid.
     pub fn parse(args: &[Bytes]) -> Result<Self, Reply> {
         let cursor = std::str::from_utf8(&args[0])
             .ok()

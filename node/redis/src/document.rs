@@ -1,7 +1,7 @@
-//! A JSON document as a hash of its top fields.
+//! Presents a JSON document as a Redis hash of its top-level fields.
 //!
-//! A string reads as its text, and any other value as its JSON. A write is a merge patch of the fields that
-//! its commands name, so the other fields keep their types, and concurrent changes of them survive.
+//! A string field reads as its text, and any other field as JSON. A write becomes a merge patch of only the
+//! fields in its commands, so the other fields keep their types and any concurrent changes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{
     value::Value,
 };
 
-/// Returns the top fields of a document, or `None` if it is no JSON object.
+/// Converts a document into a hash of its top-level fields. `None` if it is not a JSON object.
 pub(crate) fn decode(json: &Bytes) -> Option<Value> {
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).ok()?;
     let fields = fields.into_iter().map(|(name, value)| {
@@ -40,7 +40,7 @@ pub(crate) fn encode(value: &Value) -> Option<Bytes> {
     }
 }
 
-/// Refuses a step that a document cannot take. `name` is that of its command.
+/// Rejects a command that document buckets do not support. `name` is used in the error message.
 pub(crate) fn check_supported(name: &str, step: &KeyCommand) -> Result<(), Reply> {
     if !step.writes {
         return Ok(());
@@ -72,8 +72,8 @@ pub(crate) fn unsupported(name: &str) -> Reply {
     ))
 }
 
-/// Returns the merge patch of checked steps. It also sets a field to the value that it has, because that must
-/// win over a concurrent removal, and end the field's conflict.
+/// Builds the merge patch for commands that passed [`check_supported`]. A field is included even if its value
+/// is unchanged, because the write must win over a concurrent removal and resolve any conflict.
 pub(crate) fn patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>) -> Bytes {
     let text = |word: &'a Bytes| str::from_utf8(word).ok();
     let mut fields: BTreeMap<&str, Option<&str>> = BTreeMap::new();

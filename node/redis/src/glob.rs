@@ -9,7 +9,7 @@ use crate::resp::Reply;
 
 /// The maximum length of a pattern, in bytes.
 pub const PATTERN_BYTES_MAX: usize = 1 << 10;
-/// The states of one block.
+/// The number of automaton states in a [`StateBlock`], one per bit.
 const BLOCK_STATES: usize = u64::BITS as usize;
 
 /// A compiled pattern. It takes 2 KiB for every 64 elements. An element matches one byte of the text.
@@ -19,14 +19,14 @@ pub struct Glob {
     elements: usize,
 }
 
-/// In state N, the first N elements have matched.
+/// The transitions of 64 automaton states. In state N, the first N pattern elements have matched.
 #[derive(Clone, Debug)]
 struct StateBlock {
-    /// For each byte: the states whose next element lists it.
+    /// For each input byte, the states whose next pattern element contains that byte.
     byte_masks: [u64; 256],
-    /// The states whose next element matches the bytes that it does not list.
+    /// The states whose next pattern element is negated: `[^...]`, or `?` as a negated empty set.
     negation_mask: u64,
-    /// The states at a `*`, which last.
+    /// The states at a `*`, which stay active on any input byte.
     star_mask: u64,
 }
 
@@ -43,7 +43,7 @@ impl StateBlock {
         }
     }
 
-    /// Reads what follows a `[`, and returns the rest of the pattern.
+    /// Parses a character class after its `[`, and returns the rest of the pattern.
     fn parse_class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
         if let [b'^', rest @ ..] = pattern {
             self.negation_mask |= state;

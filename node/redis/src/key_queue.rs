@@ -1,15 +1,15 @@
-//! Commands that wait for one key.
+//! The per-key queue of Redis commands.
 //!
-//! A queue carries out all commands that wait for its key together: it reads the value, applies one
-//! command after the other, and writes the result if the key still has the version that was read.
-//! Otherwise it starts again. So each command is one atomic step, although every node has a queue of
-//! its own, and a busy key costs one write for many commands.
+//! A queue executes its waiting commands as a batch: it reads the value, applies the commands in order, and
+//! writes the result if the key still has the version that was read. Otherwise it retries. Each command is
+//! therefore atomic, although every node has its own queue, and a hot key needs only one write for many
+//! commands.
 //!
 //! The queue skips the read where it can: after its own last write, before a command that replaces
 //! the value, and for increments, which the key's replicas add up themselves.
 //!
-//! A script or transaction that lacks time or memory is undone, and deferred until the server has what it
-//! needs.
+//! A script or transaction that runs out of time or memory is rolled back, and deferred until the server can
+//! provide more.
 //!
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
 //! same time. Then the bucket's mode decides what is kept.
@@ -39,10 +39,10 @@ const RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const INLINE_WORK_MAX: usize = 256 << 10;
-/// The most bytes of the replies of one transaction. Commands that share a write stop at this size too; the
-/// others get the next write.
+/// The maximum total size of a transaction's replies, in bytes. A batch of commands is also cut off at this
+/// size, and the remaining commands go into the next batch.
 pub const REPLIES_BYTES_MAX: usize = 16 << 20;
-/// The most bytes that a command adds to a value besides its arguments, such as the digits of a sum.
+/// An upper bound on the bytes that a command adds to a value beyond its arguments, such as a sum's digits.
 const GROWTH_BYTES_MAX: usize = 512;
 /// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
@@ -62,16 +62,16 @@ pub struct Submission<W> {
     pub watched_version: Option<u64>,
 }
 
-/// Why a script or transaction was undone.
+/// Why a script or transaction was rolled back and deferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeferReason {
     /// The [deadline](Env::deadline) has passed.
     Time,
-    /// There is no room for replies of this many bytes.
+    /// The memory for replies of this many bytes could not be reserved.
     Memory(usize),
 }
 
-/// What to do next for a key.
+/// The result of [`KeyQueue::advance`]: the next request to send, and the finished commands.
 #[derive(Debug)]
 pub struct QueueProgress<W> {
     /// The next read or write to send to the Quorate node; pass the response to
@@ -87,7 +87,7 @@ struct BaseState {
     entry: KeyState,
     version: Option<u64>,
     context: Option<Bytes>,
-    /// The error for commands that need the value, if the key has siblings or a damaged value.
+    /// The error for commands that need the value, if the key has siblings or a corrupt value.
     value_error: Option<Reply>,
 }
 
@@ -100,7 +100,7 @@ enum QueuePhase<W> {
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
     Incrementing(Vec<Submission<W>>, Vec<i64>),
-    /// A put with the client's own context is in progress, alone.
+    /// A put with a client-supplied causal context is in progress. It is never batched.
     CausalPutting(Vec<Submission<W>>),
 }
 
@@ -115,16 +115,16 @@ pub struct KeyQueue<W> {
     /// The key's state after this queue's last write, which saves the next read.
     cached: Option<BaseState>,
     conflicts: u32,
-    /// When the commands in progress first lost to another writer.
+    /// The cluster time of the current batch's first write conflict.
     first_conflict_ms: Option<u64>,
     /// How many of the next commands or transactions run one at a time instead of in a batch, to find
     /// the one that makes the value too large.
     unbatched_left: usize,
     /// The size in bytes of the last value that this queue read or wrote.
     value_bytes: usize,
-    /// Takes the memory for a recipient's replies. Returns false if there is no room.
+    /// Reserves memory for a recipient's replies. Returns false if not enough is available.
     reserve: fn(&mut W, usize) -> bool,
-    /// Why the submission that is being read for was deferred.
+    /// Why the current submission was deferred, if it was.
     defer_reason: Option<DeferReason>,
 }
 
@@ -148,16 +148,16 @@ impl<W> KeyQueue<W> {
         }
     }
 
-    /// Makes the queue ask `reserve` whether a recipient may have replies of so many bytes. The queue asks after
-    /// each run of a script or transaction.
+    /// Sets the callback that reserves memory, in bytes, for a recipient's replies. It is called after each
+    /// run of a script or transaction, and returning false defers that submission.
     #[must_use]
     pub fn with_reserve(self, reserve: fn(&mut W, usize) -> bool) -> Self {
         Self { reserve, ..self }
     }
 
-    /// Returns the recipient and the shortage of a submission that the last [`advance`](Self::advance) has
-    /// deferred. The queue's request is then a read for that submission alone, and an error in answer fails
-    /// it.
+    /// Returns the recipient and the reason, if the last [`advance`](Self::advance) deferred a submission.
+    /// The pending request is then a read for that submission alone, so an error response fails only that
+    /// submission.
     pub fn deferred(&mut self) -> Option<(&mut W, DeferReason)> {
         let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
@@ -212,7 +212,7 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    /// Handles the node's answer to the queue's last request. Returns the next request and finished replies.
+    /// Handles the response to the queue's last request. Returns the next request and the finished replies.
     pub fn advance(&mut self, response: Option<Response>, env: &mut Env) -> QueueProgress<W> {
         let mut done = Vec::new();
         let mut request = response.and_then(|response| self.on_response(response, env, &mut done));
@@ -232,14 +232,14 @@ impl<W> KeyQueue<W> {
         QueueProgress { request, done }
     }
 
-    /// Returns how many times in a row another writer has come before the commands in progress.
+    /// Returns the number of consecutive write conflicts of the current batch.
     #[must_use]
     pub const fn conflicts(&self) -> u32 {
         self.conflicts
     }
 
-    /// Replaces a write that was not sent, because the key has probably changed since. Returns the read
-    /// to send in its place, or `None` if the last request was no write of a value.
+    /// Discards an unsent write, for use when the key has probably changed since it was read. Returns the
+    /// read to send instead, or `None` if the last request did not write a value.
     pub fn read_again(&mut self) -> Option<Request> {
         let QueuePhase::Writing(jobs, ..) = &mut self.phase else {
             return None;
@@ -248,8 +248,8 @@ impl<W> KeyQueue<W> {
         Some(self.read(jobs))
     }
 
-    /// Counts a write conflict. Returns the read that begins the next attempt, or fails the commands if they
-    /// have lost too often or for too long.
+    /// Counts a write conflict. Returns the read that begins the next attempt, or fails the commands after
+    /// [`CONFLICTS_MAX`] conflicts or [`RETRY_MS_MAX`].
     fn retry_after_conflict(
         &mut self,
         jobs: Vec<Submission<W>>,
@@ -268,8 +268,8 @@ impl<W> KeyQueue<W> {
         None
     }
 
-    /// Returns how many of the first waiting submissions may share a request. A counter cannot be written
-    /// as a value, so its increments share one only with each other. A causal put shares none.
+    /// Returns how many waiting submissions can form the next batch. Counter increments are batched only with
+    /// each other, because a counter cannot be overwritten. A causal put is never batched.
     fn next_batch_len(&mut self) -> usize {
         let jobs = &*self.waiting.make_contiguous();
         let batchable = jobs
@@ -278,7 +278,7 @@ impl<W> KeyQueue<W> {
             .take_while(|job| causal_put(job).is_none());
         let jobs = &jobs[..batchable.count().max(1)];
         if self.mode == Mode::Document {
-            // One patch cannot also delete or renew, and a removal needs more replicas than an `HSET`.
+            // Batch only `HSET`s and reads: a patch cannot delete or renew, and `HDEL` needs more replicas.
             let shares = |job: &&Submission<W>| {
                 sets_fields(job) || !job.steps.iter().any(|step| step.writes)
             };
@@ -342,7 +342,7 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    /// Returns the common part of writes. Whoever sends a write gives it its operation id.
+    /// Returns the fields common to all writes. The sender fills in the operation id.
     fn write_template(&self) -> WriteRequest {
         WriteRequest {
             bucket: self.bucket.clone(),
@@ -388,8 +388,8 @@ impl<W> KeyQueue<W> {
         let mut size_bound = self.value_bytes;
         let is_unknown = !was_read && base.version.is_none();
         for job in &mut jobs {
-            // No command may see a state that it would not find after the earlier ones alone: neither a value
-            // that the node refuses, nor the unread key after a `SET` that failed.
+            // End the batch if the next command would see a state that sequential execution cannot produce:
+            // an oversized value that the node will reject, or a key left unread by a failed `SET`.
             let is_invalid = if entry.changed {
                 !fits(&entry, &mut size_bound, env.value_bytes_max)
             } else {
@@ -430,7 +430,7 @@ impl<W> KeyQueue<W> {
             match ran {
                 Ok(replies) => results.push(replies),
                 Err(reason) => {
-                    // A later submission may lack only what the earlier ones have used.
+                    // Defer only the first submission. A later one may succeed in a batch of its own.
                     self.defer_reason = results.is_empty().then_some(reason);
                     break;
                 }
@@ -441,7 +441,7 @@ impl<W> KeyQueue<W> {
             self.waiting.push_front(job);
         }
         if is_deferred {
-            // The wait may be long, so the value is read again after it.
+            // Read the key again when the submission resumes, because the delay may be long.
             return Some(self.read(jobs));
         }
         if !entry.changed {
@@ -465,7 +465,7 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    /// Returns the write of commands that have read `context`, and have left the key as `entry`.
+    /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
     fn write_of(
         &mut self,
         jobs: &[Submission<W>],
@@ -480,7 +480,7 @@ impl<W> KeyQueue<W> {
         };
         let is_delete = entry.value.is_none();
         let can_renew = matches!(self.mode, Mode::Siblings | Mode::Document);
-        // A put of the same value would survive a concurrent delete.
+        // Send expiry changes as renewals, because rewriting the value would undo a concurrent delete.
         if can_renew && !is_delete && jobs.iter().all(only_renews) {
             write.update = UpdateKind::Renew;
             write.value = Some(Bytes::new());
@@ -488,9 +488,9 @@ impl<W> KeyQueue<W> {
         } else if self.mode == Mode::Document && !is_delete {
             write.update = UpdateKind::Patch;
             write.value = Some(document::patch(jobs.iter().flat_map(|job| &job.steps)));
-            // The node's own read is newer, so it leaves fewer conflicts.
+            // Omit the context, so that the node reads a newer one, which causes fewer conflicts.
             write.context = None;
-            // A patch keeps the expiry by itself, unless the bucket has a time to live.
+            // A patch preserves the expiry, so set it only to override the bucket's default TTL.
             write.expires_at_ms = env.ttl_ms.and(entry.expires_at_ms);
         } else {
             write.value = entry.value.as_ref().map(Value::encode);
@@ -511,7 +511,7 @@ impl<W> KeyQueue<W> {
                 let base = self.base_state(reply);
                 return self.apply(jobs, base, env, true, done);
             }
-            // `HSET` reads a document only for the count in its reply, so it goes on without that.
+            // `HSET` needs the document only to count new fields, so it proceeds even if the read failed.
             (QueuePhase::Reading(jobs), Response::Error(error))
                 if self.mode == Mode::Document && error.code == ErrorCode::Unavailable =>
             {
@@ -611,7 +611,7 @@ impl<W> KeyQueue<W> {
     }
 }
 
-/// True for a transaction, a script, or another command whose size says nothing about its cost.
+/// True for a transaction, a script, or any other command whose cost is not bounded by its size.
 fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
     steps.len() > 1
         || steps
@@ -619,12 +619,12 @@ fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
             .any(|step| step.cost_bytes >= ARGUMENT_BYTES_MAX)
 }
 
-/// Applies a script or transaction, and asks `reserve` for the memory of its replies. A transaction whose
-/// replies are too large changes nothing.
+/// Applies a script or transaction, and calls `reserve` with the size of its replies in bytes. A transaction
+/// whose replies exceed [`REPLIES_BYTES_MAX`] is rolled back and gets an error reply.
 ///
 /// # Errors
 ///
-/// If the deadline of `env` passes, or `reserve` returns false. `entry` is then as it was.
+/// If the deadline of `env` passes, or `reserve` returns false. `entry` is then unchanged.
 pub fn run_atomically(
     steps: &[KeyCommand],
     entry: &mut KeyState,
@@ -666,18 +666,18 @@ fn sets_fields<W>(job: &Submission<W>) -> bool {
     matches!(&job.steps[..], [step] if step.effect == KeyEffect::SetsFields)
 }
 
-/// Returns true if the submission changes at most when the key expires.
+/// Returns true if the submission changes nothing except the key's expiry time.
 fn only_renews<W>(job: &Submission<W>) -> bool {
     job.steps
         .iter()
         .all(|step| !step.writes || step.effect == KeyEffect::Renews)
 }
 
-/// Returns true if the submission's first command is refused on siblings or a damaged value.
+/// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.
 fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
     job.steps.first().is_none_or(|step| match step.effect {
         KeyEffect::Deletes | KeyEffect::NeedsPresence => false,
-        // On a strong key, this command alone would not even read.
+        // In a strong bucket an unbatched overwrite skips the read, so it must succeed in a batch too.
         KeyEffect::Replaces => mode != Mode::Strong,
         KeyEffect::NeedsValue
         | KeyEffect::Adds(_)
@@ -687,8 +687,8 @@ fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
     })
 }
 
-/// Returns true if the encoded value has at most `max` bytes. Encoding is costly, so it happens only if
-/// `size_bound` is larger, and then makes that bound exact.
+/// Returns true if the encoded value has at most `max` bytes. Encoding is expensive, so it happens only if
+/// the upper bound `size_bound` exceeds `max`. The bound is then set to the exact size.
 fn fits(entry: &KeyState, size_bound: &mut usize, max: usize) -> bool {
     if *size_bound > max {
         *size_bound = entry.value.as_ref().map_or(0, |value| value.encode().len());
@@ -696,8 +696,8 @@ fn fits(entry: &KeyState, size_bound: &mut usize, max: usize) -> bool {
     *size_bound <= max
 }
 
-/// Returns the error for a command that needs the value of a record with these siblings, if it has none. The
-/// siblings of a field or member are no conflict if they are equal.
+/// Returns a `SIBLINGS` error if the record has conflicting values. For a hash field or set member (a
+/// non-empty `sort`), siblings with equal values do not conflict.
 #[must_use]
 pub fn siblings_error(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
     let count = siblings.len();

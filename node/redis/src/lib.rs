@@ -19,11 +19,11 @@
 //!
 //! let mut parser = Parser::default();
 //! parser.buffer().extend_from_slice(b"*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n");
-//! let words = parser.command()?.expect("the command is complete");
+//! let argv = parser.next_command()?.expect("the command is complete");
 //!
-//! let incr = command::find(&words).expect("INCR is supported");
+//! let incr = command::find(&argv).expect("INCR is supported");
 //! assert!(incr.writes());
-//! assert_eq!(incr.queue_key(&words), Some(&"visits".into()));
+//! assert_eq!(incr.queue_key(&argv), Some(&"visits".into()));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -1,8 +1,8 @@
-//! Splits a command into steps on single records, as the kind of its bucket requires.
+//! Splits a Redis command into steps on single records, depending on the kind of bucket.
 //!
-//! In a sorted bucket, a hash or set is a collection. Each field or member is an item, whose sort key is a
-//! letter for the type and then its name. A string is the item with the empty sort key. A step on an item is
-//! a command on a string, so one member costs the same in a collection of any size.
+//! In a sorted bucket, each hash field or set member is a separate item, whose sort key is a type letter
+//! followed by its name. A string is the item with the empty sort key. Items are accessed with string
+//! commands, so the cost per member does not depend on the size of the collection.
 
 use bytes::Bytes;
 use quorate_wire::{
@@ -26,7 +26,7 @@ pub const FIELD_PREFIX: &[u8] = b"h";
 /// The first byte of the sort keys of a set's members.
 pub const MEMBER_PREFIX: &[u8] = b"s";
 
-/// The settings of a bucket that decide which commands it takes.
+/// The bucket settings that determine which Redis commands are supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketKind {
     /// How the bucket handles concurrent writes.
@@ -35,15 +35,15 @@ pub struct BucketKind {
     pub is_sorted: bool,
 }
 
-/// The steps of a command. They are made one by one, because a command may have a million.
+/// The per-record steps of a command. They are generated lazily, because there may be a million.
 pub type Steps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send + 'a>;
 
-/// How a command is carried out.
-#[expect(missing_debug_implementations, reason = "the steps do not exist yet")]
+/// How a command is executed in a particular bucket.
+#[expect(missing_debug_implementations, reason = "the steps are a boxed iterator")]
 pub enum CommandPlan<'a> {
-    /// By independent steps. Their replies are joined, unless the command always has one step.
+    /// Independent steps, and how to combine their replies. `None` if there is always exactly one step.
     Steps(Steps<'a>, Option<ReplyJoin>),
-    /// By queries of a collection, which the server sends.
+    /// The server executes the command with range queries over the collection.
     RangeQueries,
 }
 
@@ -51,7 +51,7 @@ pub enum CommandPlan<'a> {
 ///
 /// # Errors
 ///
-/// If the key is empty or too long.
+/// If the key is empty or longer than [`KEY_BYTES_MAX`].
 pub fn check_key(key: &[u8]) -> Result<(), Reply> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         return Err(Reply::error(&format!(
@@ -62,7 +62,7 @@ pub fn check_key(key: &[u8]) -> Result<(), Reply> {
 }
 
 impl BucketKind {
-    /// Refuses a command that needs all of a key in one value, unless the bucket has such values.
+    /// Checks that the bucket stores each key as one plain value, as the command `name` requires.
     ///
     /// # Errors
     ///
@@ -80,8 +80,8 @@ impl BucketKind {
     ///
     /// # Errors
     ///
-    /// If the bucket does not take the command, or a key or member is too long. All are checked first, so
-    /// that no other one has changed by then.
+    /// If the bucket does not support the command, or a key or member is too long. All arguments are
+    /// validated before any step runs, so nothing has been applied.
     pub fn plan<'a>(
         self,
         command: &'a CommandSpec,
@@ -111,7 +111,7 @@ impl BucketKind {
                 &command.partial_step(apply, first[1..].to_vec()),
             )?;
         }
-        // A document has its fields in one record. Like a string, it is the item with the empty sort key.
+        // A document is a single record even in a sorted bucket, so its hash commands are not split.
         if self.is_sorted && !(is_document && command.has(Flag::Hash)) {
             match command.sorted_support {
                 SortedSupport::Unsupported => return Err(sorted_bucket_error(command.name)),
@@ -201,8 +201,8 @@ fn item_step(command: &CommandSpec, item: ItemCommand, args: &[Bytes]) -> KeyCom
     }
 }
 
-/// Writes a field or member, and replies whether it is new. It writes even one that is there, so that an add
-/// wins over a concurrent removal.
+/// Writes a field or member, and replies whether it is new. An existing one is rewritten, so that an add wins
+/// over a concurrent removal.
 #[expect(
     clippy::unnecessary_wraps,
     reason = "all commands have the same signature"

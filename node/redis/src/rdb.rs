@@ -1,10 +1,10 @@
 //! Reads the snapshots (RDB files) of Redis and Valkey.
 //!
-//! A snapshot is a header, a sequence of entries, and a checksum. [`SnapshotReader`] reads the entries one by
-//! one from the bytes that its caller provides, and [`ImportTarget`] says which records a key becomes in a bucket.
-//! No length in the file is trusted: memory grows only with bytes that are there, and up to a limit.
+//! A snapshot consists of a header, a sequence of entries, and a checksum. [`SnapshotReader`] streams the
+//! entries, and [`ImportTarget`] converts each key into the records of a bucket. Length fields are untrusted:
+//! memory is allocated only for bytes actually read, and only up to a limit.
 //!
-//! The checksum comes last. A caller that must not act on a damaged snapshot reads it twice.
+//! The checksum comes last, so a caller that must not act on a corrupt snapshot has to read it twice.
 
 mod convert;
 mod input;

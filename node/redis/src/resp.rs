@@ -1,7 +1,7 @@
-//! The Redis protocol, versions 2 and 3: parses commands, and writes answers.
+//! The Redis protocol (RESP), versions 2 and 3: parses commands and encodes replies.
 //!
-//! A command is an array of strings, or a line of words. The parser keeps only what has arrived, and
-//! reserves nothing for a length that was merely announced.
+//! A command is an array of strings, or an inline line of words. The parser allocates memory only for bytes
+//! received, never in advance for a declared length.
 
 mod reply;
 
@@ -18,7 +18,7 @@ const ARGUMENTS_MAX: i64 = 1 << 20;
 const LINE_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
-/// A longer word takes its buffer with it. Otherwise an idle connection would keep that memory.
+/// After a longer argument the parser starts a new buffer, so that an idle connection frees the large one.
 const LARGE_ARGUMENT_BYTES: usize = 8 << 10;
 /// The largest command, in bytes and in arguments, of a client that has not authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
@@ -35,7 +35,7 @@ pub fn argv_bytes(argv: &[Bytes]) -> usize {
         .sum()
 }
 
-/// Returns copies of words that are kept for long. A parsed word keeps its whole buffer alive.
+/// Copies arguments for long-term storage. A parsed argument would keep the whole receive buffer alive.
 #[must_use]
 pub fn deep_copy(argv: &[Bytes]) -> Argv {
     argv.iter()
@@ -47,9 +47,9 @@ pub fn deep_copy(argv: &[Bytes]) -> Argv {
 #[derive(Debug, Default)]
 pub struct Parser {
     buffer: BytesMut,
-    /// A partly received command: the number of missing words, and the words so far.
+    /// A partly received command: the number of missing arguments, and the arguments so far.
     partial: Option<(i64, Argv)>,
-    /// The memory that the words of the partly received command hold, in bytes.
+    /// The memory used by the arguments in `partial`, in bytes.
     partial_bytes: usize,
     /// The length in bytes of the next argument, once its RESP length header has arrived.
     bulk_length: Option<usize>,
@@ -69,7 +69,7 @@ impl Parser {
         self.partial_bytes + self.buffer.len()
     }
 
-    /// Returns the bytes that are missing of the word that is arriving.
+    /// Returns how many more bytes are needed to complete the current argument.
     #[must_use]
     pub fn missing_bytes(&self) -> usize {
         let whole = self.bulk_length.map_or(0, |length| length + 2);
@@ -80,7 +80,7 @@ impl Parser {
     ///
     /// # Errors
     ///
-    /// If the client does not speak the protocol. The connection must then be closed.
+    /// If the input violates the protocol or a size limit. The connection must then be closed.
     pub fn next_command(&mut self) -> Result<Option<Argv>, String> {
         loop {
             let Some((left, argv)) = &mut self.partial else {
@@ -121,7 +121,7 @@ impl Parser {
         }
     }
 
-    /// Reads the first line of a command. Returns its words if it is a whole command.
+    /// Parses an inline command, or an array header, for which it returns an empty `Argv`.
     fn parse_first_line(&mut self) -> Result<Option<Argv>, String> {
         match self.buffer.first() {
             None => Ok(None),

@@ -1,11 +1,11 @@
 //! Lua scripts on one key, as `EVAL` runs them.
 //!
-//! A [`Script`] is compiled once. A [`ScriptCall`] runs it on a copy of the key's state, and keeps the copy only if
-//! the script ends well. So a call is one atomic step, and may be repeated when its write loses a race.
+//! A [`Script`] is compiled once. A [`ScriptCall`] runs it on a copy of the key's state, and keeps the copy
+//! only if the script succeeds. A call is therefore atomic, and can be retried after a write conflict.
 //!
-//! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `sandbox` builds
-//! the sandbox, `limits` counts what a script uses, and `redis_call` carries out its commands. `interrupt_checks`
-//! lets the meter stop any code.
+//! The language is Luau, a Lua 5.1 derivative designed for untrusted code. `sandbox` sets up the VM, `limits`
+//! meters resource use, `redis_call` executes the script's Redis commands, and `interrupt_checks` makes all
+//! code interruptible.
 
 mod convert;
 mod interrupt_checks;
@@ -29,15 +29,15 @@ use crate::{
 /// The maximum size of a script's source, in bytes. The compiler has no other limit on its time and memory.
 pub const SOURCE_BYTES_MAX: usize = 64 << 10;
 
-/// The stack that a thread needs to run a [`ScriptCall`], in bytes. Luau nests at most 200 native calls; the
-/// innermost may be a pattern or JSON of 200 levels.
+/// The stack size needed to run a [`ScriptCall`], in bytes. Luau nests at most 200 native calls, and the
+/// innermost may recurse another 200 levels for a pattern or JSON.
 pub const RUN_STACK_BYTES: usize = 4 << 20;
-/// The stack that the compiler gets for each byte of source. It recurses over the syntax tree. The parser
-/// does not limit the depth of that tree, but each level takes at least a byte. The deepest known scripts
-/// need a tenth of this, in debug and release builds.
+/// The compiler's stack size per byte of source. The compiler recurses over the syntax tree, whose depth is
+/// bounded only by the source length. The deepest known scripts need a tenth of this, in both debug and
+/// release builds.
 const STACK_PER_SOURCE_BYTE: usize = 2 << 10;
 
-/// The flags that Redis knows besides `no-writes`. They concern states that a node does not have.
+/// Redis's shebang flags other than `no-writes`. They concern server states that Quorate does not have.
 const IGNORED_FLAGS: [&str; 4] = [
     "allow-cross-slot-keys",
     "allow-oom",
@@ -82,7 +82,7 @@ impl Script {
                 "a script must be at most {SOURCE_BYTES_MAX} bytes"
             )));
         }
-        // The compiler would take a zero byte for the end, and silently drop the rest.
+        // Reject bytecode, and NUL bytes, at which the compiler would silently truncate the source.
         if source.starts_with(b"\x1b") || source.contains(&0) {
             return Err(invalid(
                 "a script must be text, not bytecode; write a zero byte as \\0",
@@ -110,8 +110,8 @@ impl Script {
     }
 }
 
-/// Reads the `#!` line, if there is one. Returns whether it lets the script write, and the rest of the
-/// source. The rest begins with the line break, so that the numbers of lines stay right.
+/// Parses the optional `#!` line. Returns whether it allows writes, and the remaining source, which includes
+/// the line break so that line numbers are preserved.
 fn parse_shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
     if !source.starts_with(b"#!") {
         return Ok((None, source));
@@ -162,16 +162,16 @@ impl ScriptCall {
     /// Runs the script on the state of its first key, and returns its reply. The state stays as it is if the
     /// script raises an error, exceeds a limit or touches another key.
     ///
-    /// The limits are counted, so the result does not depend on the load of the machine.
+    /// The limits count steps and bytes rather than time, so the result does not depend on machine speed.
     pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
         self.run_until(entry, env, || false)
     }
 
-    /// Like [`run`](Self::run), but also stops the script once `is_late` returns true. It is asked at every
-    /// step, and must be cheap. Both stop at the deadline of `env`.
+    /// Like [`run`](Self::run), but also aborts the script once `is_late` returns true. That callback is
+    /// polled at every step, and must be cheap. Both methods also stop at the deadline of `env`.
     ///
-    /// A server needs this against hostile scripts. Lua does not report the cost of its operators, so a
-    /// comparison of two huge strings counts as little as one of two numbers.
+    /// A server needs a time limit against hostile scripts, because the step count ignores operand sizes:
+    /// comparing two huge strings counts the same as comparing two numbers.
     pub fn run_until(
         &self,
         entry: &mut KeyState,
@@ -204,7 +204,7 @@ impl ScriptCall {
                 let position = line.map(|line| format!(", on @user_script:{line}"));
                 let sha = self.script.sha();
                 let position = position.unwrap_or_default();
-                // Redis would have kept the writes, so the client must hear that they are gone.
+                // Mention the rollback in the error, because Redis would have kept the writes.
                 let undone = if state.changed {
                     " Its writes were undone."
                 } else {

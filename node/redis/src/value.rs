@@ -1,4 +1,4 @@
-//! Values with a type.
+//! Typed Redis values and their storage encoding.
 //!
 //! A string is stored as it is, so every client of the bucket reads the same bytes. A collection is
 //! stored as `c1 'R'`, a letter for its type, and `MessagePack`: a map for a hash or a sorted set, an
@@ -28,7 +28,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Decodes a stored value. Returns `None` if the bytes are a damaged collection.
+    /// Decodes a stored value. Returns `None` if the bytes are a corrupt collection.
     #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let [first, second, kind, rest @ ..] = &bytes[..] else {
@@ -78,7 +78,7 @@ impl Value {
         }
     }
 
-    /// True for a collection without elements. Such a key does not exist.
+    /// True for a collection without elements. As in Redis, its key is then deleted.
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::String(_) => false,

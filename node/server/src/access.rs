@@ -1,4 +1,4 @@
-//! Authentication and admission: who is connected to this node, on any of its ports, and how many may be.
+//! Authenticates the connections on all ports of this node, and limits their number.
 
 mod admission;
 mod connections;

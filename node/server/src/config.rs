@@ -1,7 +1,7 @@
 //! The configuration of one node: `node.toml`.
 //!
 //! Unknown keys are errors, paths are relative to the file, and [`NodeConfig::validate`] reports
-//! all problems at once. Settings on which all nodes must agree (cluster, members) are repeated in
+//! all problems together. Settings on which all nodes must agree (cluster, members) are repeated in
 //! every node's file. At every start they are compared with the ring in the data directory.
 //!
 //! Parsing does no IO: `files` reads the file.
@@ -50,23 +50,23 @@ const DEFAULT_THREADS_MAX: usize = 8;
 pub struct NodeConfig {
     /// The node's name: the one in its certificate and in `members`.
     pub name: String,
-    /// The address for QUIC, `IP:DEFAULT_PORT`. The default is on loopback.
+    /// The address for QUIC, `IP:PORT`. The default is on loopback.
     #[serde(default = "default_listen")]
     pub listen: String,
     /// The address that other nodes and clients use, if it is not `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The address for HTTP and HTTPS, `IP:DEFAULT_PORT`. The default is on loopback.
+    /// The address for HTTP and HTTPS, `IP:PORT`. The default is on loopback.
     #[serde(default = "default_http")]
     pub http: String,
-    /// The address for Redis clients, `IP:DEFAULT_PORT`. Without it there is no Redis interface.
+    /// The address for Redis clients, `IP:PORT`. Without it there is no Redis interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<String>,
     /// The bucket names for Redis databases 0, 1, and so on. A database N beyond this list uses
     /// bucket `redis-N`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_buckets: Vec<String>,
-    /// What `MULTI` does with several keys.
+    /// How to handle a Redis `MULTI` transaction that spans several keys.
     #[serde(default)]
     pub redis_multi: RedisMulti,
     /// Whether the writes of one Redis connection to different keys may overtake each other.
@@ -128,7 +128,7 @@ pub struct NodeConfig {
     /// reserve. A fjall data directory keeps the size with which it was created.
     #[serde(default = "default_table_size")]
     pub table_size: SizeSetting,
-    /// The most that the scrub (the check of all stored records) reads in a second.
+    /// The read rate limit, in bytes per second, of the scrub that checks all stored records.
     #[serde(default = "default_scrub_per_second")]
     pub scrub_per_second: SizeSetting,
     /// The minimum age of a tombstone before garbage collection may delete it. The age does not affect
@@ -150,17 +150,17 @@ pub struct NodeConfig {
     pub threads: Option<usize>,
     /// Certificates and keys.
     pub tls: TlsFiles,
-    /// The settings with which the cluster was founded. A node that joins gets them from a member.
+    /// The settings with which the cluster was bootstrapped. A joining node gets them from a member.
     #[serde(default)]
     pub cluster: ClusterSection,
-    /// The nodes that founded the cluster together, including this one. Empty for a node that joins
-    /// a cluster or founds one alone.
+    /// The cluster's initial members, including this node. Empty for a node that joins a cluster or
+    /// bootstraps one alone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberConfig>,
-    /// Members through which this node joins the cluster, `HOST:DEFAULT_PORT`.
+    /// Members through which this node joins the cluster, `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
-    /// The ids of the tokens and certificates that this node refuses. Reloaded at SIGHUP.
+    /// The ids of the tokens and certificates that this node rejects. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_tokens: Vec<String>,
     /// The file in which `quorate dev cut` names the nodes that cannot reach each other. Only for
@@ -173,20 +173,20 @@ pub struct NodeConfig {
     /// The file that contains this configuration. The server reads it again at SIGHUP.
     #[serde(skip)]
     pub file: Option<PathBuf>,
-    /// Whether to found a cluster if the data directory belongs to none. Can be set only on the command
-    /// line: if the file set it, a node that lost its data directory would found a second cluster.
+    /// Whether to bootstrap a cluster if the data directory belongs to none. Only a command-line flag: as a
+    /// setting, it would make a node that lost its data directory bootstrap a second cluster.
     #[serde(skip)]
     pub bootstrap: bool,
     /// Whether the data directories of all members were just restored from snapshots. Can be set only on the
     /// command line, because it suspends the detection of outdated directories.
     #[serde(skip)]
     pub from_snapshot: bool,
-    /// Whether to reject the claim of an earlier cluster that has stopped this node, and all later ones.
+    /// Whether to keep the current cluster, ignoring all claims that this node belongs to an earlier one.
     #[serde(skip)]
     pub keep_cluster: bool,
 }
 
-/// The default is twice the store's own reserve, so that deletes and repairs still have room.
+/// The default is twice the store's own reserve, which leaves space for deletes and repairs.
 const fn default_disk_free_min() -> SizeSetting {
     SizeSetting(1 << 30)
 }
@@ -228,7 +228,7 @@ pub enum DurabilityMode {
     /// Acknowledges after the disk sync. The default: the other mode can lose acknowledged writes.
     #[default]
     Sync,
-    /// Acknowledges at once, and syncs to disk every `sync_interval`.
+    /// Acknowledges immediately, and syncs to disk every `sync_interval`.
     Interval,
 }
 
@@ -256,7 +256,7 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// The settings that are fixed when the cluster is founded, and are the same on all members.
+/// The settings that are fixed at bootstrap, and are the same on all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
@@ -286,7 +286,7 @@ impl Default for ClusterSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DevDelay {
-    /// How long a packet takes to another site.
+    /// The one-way delay between two sites.
     pub each_way: TimeSetting,
     /// The file that lists the addresses of each site on one line.
     pub sites_file: PathBuf,
@@ -298,7 +298,7 @@ pub struct DevDelay {
 pub struct MemberConfig {
     /// The node's name.
     pub name: String,
-    /// The node's address for QUIC, `HOST:DEFAULT_PORT`.
+    /// The node's address for QUIC, `HOST:PORT`.
     pub address: String,
     /// The node's site. Quorums count within a site.
     #[serde(default = "default_site")]
@@ -471,7 +471,7 @@ impl NodeConfig {
         }
     }
 
-    /// Checks the configuration, and returns all problems at once.
+    /// Checks the configuration. The error lists every problem, not only the first.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut problems = Vec::new();
         let redis = self.redis.iter().map(|address| ("redis", address));
@@ -545,7 +545,7 @@ impl NodeConfig {
         }
     }
 
-    /// This node as a member, with the address that others use.
+    /// Returns this node as a ring member, with its advertised address. Fails if an attribute is invalid.
     pub fn own_member(&self) -> Result<Member, MemberError> {
         if let Some(me) = self.members.iter().find(|member| member.name == self.name) {
             let mut me = me.clone();

@@ -1,12 +1,12 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! The node is behind one lock, and that is the only serial part of the server. A task that has read a chunk
-//! from a connection decodes its frames, takes the lock, and passes them all to the node. It releases the
-//! lock before it encodes the node's answers and messages into the send queues of QUIC streams. So the
-//! messages of two threads may overtake each other, which the protocols tolerate.
+//! The node is behind one lock, which is the only serial part of the server. A task that has read bytes from
+//! a connection decodes their frames, takes the lock, and passes them all to the node. It releases the lock
+//! before it encodes the node's responses and messages into the send queues of QUIC streams. The messages of
+//! two threads may therefore be reordered, which the protocols tolerate.
 //!
-//! No code touches the disk or awaits while it holds the lock. Nor does a request visit the other requests,
-//! the connections or the buckets there.
+//! Code that holds the lock must not access the disk or await. Nor may it iterate over all requests,
+//! connections or buckets on behalf of a single request.
 
 mod batch;
 mod gauges;
@@ -80,9 +80,9 @@ use crate::{
     os::{clock::Clock, timer::reschedule},
 };
 
-/// The maximum number of group commits whose results are passed to the node's state machine at once.
+/// The maximum number of group commits whose results are passed to the node's state machine in one call.
 const COMMIT_GROUPS_MAX: usize = 16;
-/// The maximum number of groups of disk reads that are passed to the node's state machine at once.
+/// The maximum number of groups of disk reads that are passed to the node's state machine in one call.
 const READ_GROUPS_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
@@ -92,11 +92,11 @@ pub(super) struct Host {
     next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
     pub(super) service_changed: Notify,
-    /// The node's access table, for those who do not hold the lock.
+    /// A copy of the node's access table that can be read without the lock.
     access: ArcSwap<AccessTable>,
-    /// The epoch of the node's configuration, likewise.
+    /// A copy of the configuration epoch that can be read without the lock.
     epoch: AtomicU64,
-    /// Tells those who wait outside the node that `access` has changed.
+    /// Notifies tasks that wait outside the state machine when `access` changes.
     pub(super) access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
     /// The setting `revoked_tokens`.
@@ -110,7 +110,7 @@ pub(super) struct Host {
     pub(super) metrics: Metrics,
     pub(super) buffers: Buffers,
     pub(super) recent_events: RecentEvents,
-    /// Absent if no collector is set.
+    /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
     pub(super) clients: ConnectedClients,
     pub(super) connections: Arc<Connections>,
@@ -134,9 +134,9 @@ struct HostState {
     queued_reads: Vec<Command>,
     /// The number of reads and scans that have not completed.
     reads_in_flight: usize,
-    /// The messages and answers that the node has produced under the lock, to be sent after it is released.
+    /// The messages and responses that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<Outgoing>,
-    /// True if the clients must get the ring, after the lock is released.
+    /// True if the new ring must be pushed to clients after the lock is released.
     ring_changed: bool,
     /// The state of the disk at the last check.
     disk: DiskState,
@@ -152,12 +152,12 @@ struct HostState {
     failure: Option<ServeError>,
 }
 
-/// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
+/// A message or response from the node's state machine, to be encoded and sent after the node's lock is
 /// released.
 enum Outgoing {
     Message(Arc<Link>, TrafficClass, Message),
     Response(OpenRequest, Response),
-    /// A traced request that has ended, and the name of the node of each of its calls.
+    /// The timeline of a finished request, and the name of the target node of each of its calls.
     Trace(Box<Timeline>, Vec<String>),
 }
 
@@ -210,7 +210,7 @@ impl Dialler {
     }
 }
 
-/// The path of the data directory, how many bytes should stay free there, and whether its disk answers.
+/// The data directory, its minimum free space in bytes, and the watchdogs that detect a hung disk.
 pub(super) struct DiskMonitor {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
@@ -233,7 +233,7 @@ pub(super) struct DiskState {
     /// The free bytes that the next compaction needs.
     compaction_bytes: u64,
     evidence: CorruptionEvidence,
-    /// How many of the corrupt records that this process has found were added to the evidence.
+    /// How many of the corrupt records found by this process have been added to the count on disk.
     saved_corrupt_count: u64,
 }
 
@@ -372,7 +372,7 @@ impl Host {
             }
             Recipient::Task(task) => {
                 self.metrics.count_served(op, &response, took);
-                // Ignore a send error: the task that asked no longer waits for the answer.
+                // Ignore a send error: the requesting task has stopped waiting.
                 drop(task.send(response));
             }
         }
@@ -382,8 +382,7 @@ impl Host {
         self.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Like [`submit_request`](Self::submit_request), but a read first waits for the memory that its answer
-    /// will need.
+    /// Like [`submit_request`](Self::submit_request), but a read first reserves memory for its response.
     pub(super) async fn reserve_and_submit(
         self: &Arc<Self>,
         request: Request,
@@ -413,7 +412,7 @@ impl Host {
                     inner.reads_in_flight -= 1;
                     inner.node.handle_gaps(inner.store.reader().gaps());
                 }
-                // A write that has waited for a repair may rely on a piece that is lost now.
+                // Report new gaps: a write that waited for a store repair may refer to a chunk that was lost.
                 Completion::Written { .. } => inner.node.handle_gaps(inner.store.reader().gaps()),
                 Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }
@@ -571,8 +570,8 @@ impl Host {
         }
     }
 
-    /// Spares the timer task the wake-up for a timeout that is no longer needed, such as that of an answered
-    /// probe. After each request, this would cost more than it saves.
+    /// Reschedules the timer task if its timeout is obsolete, for example after a probe's response, to avoid
+    /// a useless wake-up. Calling this after every request would cost more than it saves.
     pub(super) fn postpone_timer(&self) {
         let inner = self.inner();
         if inner.timer_deadline < inner.node.poll_timeout() {
@@ -622,7 +621,7 @@ impl Host {
         }
     }
 
-    /// The addresses of the other members. `None` if the node knows none, but may not be up to date.
+    /// The addresses of the other members. `None` if the list is empty, but possibly out of date.
     pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
         let inner = self.inner();
         let view = inner.node.view();
@@ -717,7 +716,7 @@ impl Host {
         self.inner().node.view().is_ready()
     }
 
-    /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
+    /// A bucket's value size limit in bytes. `None` if the bucket does not exist.
     pub(super) fn value_bytes_max(&self, bucket: &str) -> Option<usize> {
         Some(self.bucket_info(bucket)?.value_bytes_max as usize)
     }
@@ -741,14 +740,13 @@ impl Host {
     }
 
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
-    /// which the node refuses new requests.
+    /// which the node rejects new requests.
     pub(super) fn begin_stop(&self) -> tokio::time::Instant {
         self.close_inbox();
         let rejects_at = self.drive_node(|inner, now| inner.node.shut_down(now));
         self.clock.to_tokio_instant(rejects_at)
     }
 
-    /// The number of requests that have no answer yet.
     pub(super) fn requests_in_flight(&self) -> usize {
         self.inner().node.view().in_flight()
     }

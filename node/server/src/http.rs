@@ -2,7 +2,7 @@
 //!
 //! Health and metrics need no token. Data and everything about the cluster need a bearer token,
 //! even on loopback, because the machine may have other users. These requests, and those for the
-//! dashboard, are refused if their `Host` is a name that is not allowed. Otherwise a malicious page
+//! dashboard, are rejected if their `Host` is a name that is not allowed. Otherwise a malicious page
 //! could point its own name at this node, and read from it through somebody's browser. With TLS, the
 //! browser checks the name itself.
 //!
@@ -67,14 +67,14 @@ use crate::{
 };
 
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The content security policy: only files from this node are used, no text becomes markup, and no
-/// other page may embed the dashboard in a frame.
+/// The dashboard's content security policy: only resources from this node, no conversion of strings to
+/// markup, and no embedding in another page's frame.
 const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src 'self' data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
-/// The policy for stored values, whose type their writer chooses: a page among them gets an origin of its
-/// own, and runs and loads nothing.
+/// The content security policy for stored values, whose content type the writer chooses. A stored HTML page
+/// gets an isolated origin, and can neither run scripts nor fetch resources.
 const VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Accepts connections until the node stops.
@@ -153,7 +153,7 @@ async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, 
     if !request.method().is_safe() {
         web.require_right(&principal, Right::write(&target.bucket))?;
     }
-    // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
+    // Box the write future, so that its size does not inflate the futures of thousands of long polls.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
             read::list_keys(&web, &principal, target.bucket, request.uri()).await
@@ -180,8 +180,8 @@ fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(St
     Some((StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
-/// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
-/// `?admitted`.
+/// `/health/ready`. A node that waits to be staged counts as ready, although it cannot serve clients. Load
+/// balancers exclude it by adding `?admitted`.
 async fn health_ready(
     State(web): HttpState,
     request: Request,
@@ -199,8 +199,8 @@ async fn health_ready(
     Ok(not_ready(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, text.to_owned())))
 }
 
-/// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
-/// that can work alone.
+/// `/health/quorum`: whether this node is ready and can reach a majority of the ring, or of its site if the
+/// site can operate alone.
 async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
     if let Some(rejection) = not_ready(&web, None) {
         return rejection;
@@ -250,7 +250,7 @@ async fn check_request(
     request: Request,
     next: Next,
 ) -> Response {
-    // The dashboard's files too: the page would send its token in the same way.
+    // Reject even the dashboard's static files, because the page would then send its token in plaintext.
     if transport == Transport::UntrustedPlaintext {
         return HttpError::new(StatusCode::FORBIDDEN, "denied", TLS_REQUIRED_MESSAGE)
             .not_applied(Some(TLS_ADVICE))
@@ -275,7 +275,7 @@ async fn check_request(
     web.run_while_token_valid(&handle, request, next).await
 }
 
-/// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
+/// Adds the cluster's time, the site and security headers to every response. While the node drains, also
 /// closes the connection.
 async fn finalize_response(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
@@ -284,7 +284,7 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
     let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let method = request.method().clone();
-    // Other paths contain keys, and a query may contain a token.
+    // Only bucket paths are safe to audit: other paths contain keys, and a query may contain a token.
     let path = request.uri().path();
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
     let mut response = match origin.preflight_response(&request) {
@@ -308,7 +308,7 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
             .load
             .count_error(ErrorCode::InvalidArgument);
     }
-    // After the count, so that the metrics show a refused stream as refused.
+    // This changes the status to 200, so it must follow the metrics, which count the real status.
     if is_feed_stream && response.status().is_server_error() {
         response = feed::error_as_event_stream(response).await;
     }

@@ -10,25 +10,25 @@
 //! |---|---|
 //! | `connection` | reads commands, and writes their replies in order |
 //! | `session` | checks commands; holds a connection's user, database and transaction |
-//! | `rights` | checks the right that a command's row names |
-//! | `dispatch` | calls the handler that a command's row names |
+//! | `authorization` | checks the permission that the command table requires |
+//! | `dispatch` | calls the handler from the command table |
 //! | `input`, `outbox` | the bytes before they are parsed, and the replies before they are written |
-//! | `order` | which pipelined commands may run at the same time |
+//! | `pipeline_order` | which pipelined commands may run at the same time |
 //! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
 //! | `scripts` | the compiled scripts, and their time limit |
 //! | `quotas` | the threads and the memory that scripts and transactions may take |
-//! | `caller` | the user of a command, and whether its client is still there |
+//! | `caller` | the user of a command, and whether its client is still connected |
 //! | `fair_cache` | the cache of scripts or cursors, in which no user displaces the others |
-//! | `pops`, `waiting` | blocking pops, and the wait queues of their clients |
-//! | `keys` | runs one queue for each key in use, and sends its requests to the node |
+//! | `blocking_pops`, `wait_queues` | blocking pops, and the wait queues of their clients |
+//! | `key_queues` | runs one queue for each key in use, and sends its requests to the node |
 //! | `frontend` | the limits that all connections share |
-//! | `database` | commands about several keys, or all |
+//! | `keyspace` | commands about several keys, or all |
 //! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `cursors` | the cursors of scans of such hashes and sets |
 //! | `pubsub` | the subscriptions of one connection |
 //! | `channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
 //! | `contention` | lets the nodes take turns at a key that all of them write |
-//! | `broadcast` | what `channels` and `contention` tell other nodes |
+//! | `broadcast` | the messages that `channels` and `contention` send to other nodes |
 //! | `broadcast_receiver` | receives the broadcasts of other nodes |
 //! | `server_commands` | commands about the server, such as `HELLO` and `CONFIG` |
 //! | `info`, `stats` | `INFO`, and the counters that it reports |
@@ -129,7 +129,7 @@ async fn negotiate_tls(
                 Ok(Ok(stream)) => {
                     serve_connection(frontend, stream, Transport::Tls, handle).await;
                 }
-                Ok(Err(error)) => tracing::debug!(%error, "redis connection refused"),
+                Ok(Err(error)) => tracing::debug!(%error, "redis connection rejected"),
                 Err(_) => {}
             }
         }

@@ -1,9 +1,8 @@
 //! The JSON and the text formats that the command line and HTTP have in common.
 //!
-//! Each answer of a node has one view: a struct that derives `Serialize` and borrows from the
-//! answer. Both `--output json` and HTTP print it, so that scripts need to know only one form, and a
-//! new field is added in one place. Views know neither axum nor the terminal; `cli` turns answers
-//! into tables.
+//! Each kind of response has one view: a struct that derives `Serialize` and borrows from the response. Both
+//! `--output json` and HTTP print the view, so scripts need to know only one format, and a new field is added
+//! in one place. Views depend on neither axum nor the terminal; `cli` renders the tables.
 
 pub mod activity;
 pub mod cluster;

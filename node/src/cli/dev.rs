@@ -147,7 +147,7 @@ impl DevArgs {
             node.wait_ready().await
         };
         if let Err(failure) = started.await {
-            // Ignore errors while clearing up: the original failure matters more.
+            // Ignore cleanup errors, and report the original failure.
             let _ = node.terminate("KILL");
             let _ = layout.undo_add(&node);
             return Err(failure);
@@ -176,7 +176,7 @@ impl DevArgs {
     ) -> Result<(), Failure> {
         let mut signals = StopSignals::watch()?;
         let mut rollback = StartupRollback::default();
-        // Biased: a signal comes before anything else.
+        // `biased` gives signals priority over the startup.
         let up = tokio::select! {
             biased;
             () = signals.recv() => Err(Failure::usage("interrupted before the cluster was ready")),
@@ -382,7 +382,7 @@ impl DevArgs {
                 std::future::pending::<()>().await;
             }
         };
-        // Biased: a signal comes before anything else.
+        // `biased` gives signals priority over commands.
         tokio::select! {
             biased;
             () = signals.recv() => {

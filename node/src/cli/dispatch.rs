@@ -78,7 +78,7 @@ impl ConnectTarget {
         if !self.nodes.is_empty() {
             profile.nodes.clone_from(&self.nodes);
         }
-        // Each command limits its own concurrency.
+        // Disable the client's in-flight limit, because each command limits its own concurrency.
         let mut builder = Client::builder(&profile)
             .runtime(tokio::runtime::Handle::current())
             .max_in_flight(usize::MAX);
@@ -178,7 +178,7 @@ impl ClusterConnections {
     }
 }
 
-/// If too few nodes answered, suggests `cluster status`, unless the message already tells which
+/// Adds the advice to run `cluster status` to an `unavailable` error, unless the message already states which
 /// nodes are up, or that a bulk load is the cause.
 fn with_status_advice(mut failure: Failure, command: &Command) -> Failure {
     let status = matches!(

@@ -1,11 +1,11 @@
-//! The examples of a command. They are declared with the command, and end its help text.
+//! The usage examples at the end of each command's help text.
 
-/// The text for `#[command(after_help = ..)]`. Each line is what follows `quorate`.
+/// Returns the text for `#[command(after_help = ..)]`. Each line is prefixed with `quorate`.
 pub(crate) fn examples(lines: &[&str]) -> String {
     format!("Examples:\n  quorate {}", lines.join("\n  quorate "))
 }
 
-/// The examples in the help text of a command, as they are typed.
+/// Extracts the example command lines from a command's help text.
 pub(crate) fn examples_of(command: &clap::Command) -> Vec<String> {
     let help = command.get_after_help().map(ToString::to_string);
     let lines = help.iter().flat_map(|help| help.lines().skip(1));

@@ -13,16 +13,16 @@ pub(crate) struct Failure {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
     pub(crate) cause: Option<Cause>,
-    /// The message without the outcome and the advice that a node has added.
+    /// The part of `message` that describes the problem, without the node's outcome and advice.
     pub(crate) problem: Option<Box<str>>,
     /// Additional fields for the JSON form of the error, beside `code` and `message`.
     pub(crate) details: Value,
-    /// What a person could do next. Not part of the JSON.
+    /// A suggested next step for the user. Not part of the JSON output.
     pub(crate) advice: Option<String>,
 }
 
 impl Failure {
-    /// Returns the failure for an answer that does not fit its request, which is a bug.
+    /// Returns the failure for a response of the wrong type, which indicates a bug.
     pub(crate) fn unexpected_response() -> Self {
         Self::new(
             ErrorCode::Internal,

@@ -1,4 +1,4 @@
-//! The commands that check and repair the stored data, find trouble, and prepare a node for a restart.
+//! The commands that check and repair stored data, diagnose problems, and prepare a node for a restart.
 
 mod accept_loss;
 mod compact;
@@ -51,7 +51,7 @@ pub(crate) enum MaintenanceCommand {
         "salvage data/engine.refused-1 --restore --all",
     ]))]
     Salvage(salvage::SalvageArgs),
-    /// Give up corrupt records that no replica can restore.
+    /// Accept the loss of corrupt records that no replica can restore.
     #[command(after_help = examples(&["accept-loss n2", "accept-loss n2 --yes"]))]
     AcceptLoss(accept_loss::AcceptLossArgs),
 }

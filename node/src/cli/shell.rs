@@ -1,8 +1,8 @@
 //! `quorate shell`: runs many commands over one connection.
 //!
-//! On a terminal, there is a prompt and the usual output. Otherwise the shell assumes that a program
-//! drives it, and prints exactly one line of JSON per command, in order. The line has the answer and
-//! the field `exit`; a stream becomes one list of items. An error is an answer like any other.
+//! On a terminal, there is a prompt and the usual output. Otherwise the shell assumes that a program drives
+//! it, and prints exactly one line of JSON per command, in order. The line contains the command's result or
+//! error, and the field `exit`. Streamed output is collected into one list of items.
 
 pub(super) mod complete;
 pub(super) mod prompt;
@@ -71,7 +71,7 @@ pub(crate) struct Shell {
     format: OutputFormat,
 }
 
-/// What a line of the shell asks for.
+/// A parsed line of shell input.
 enum ShellLine {
     Empty,
     Help(String),
@@ -118,7 +118,7 @@ impl Shell {
         let (response, exit) = result
             .unwrap_or_else(|failure| (json_text(failure.to_json()), failure.code.exit_code()));
         let mut fields: BTreeMap<String, Box<RawValue>> =
-            serde_json::from_str(response.get()).expect("every answer is an object");
+            serde_json::from_str(response.get()).expect("every response is a JSON object");
         fields.insert("exit".to_owned(), json_text(exit));
         Some(json_text(fields))
     }

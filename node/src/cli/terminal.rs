@@ -1,4 +1,4 @@
-//! Input and output that all commands share: arguments, answers, tables and quoting.
+//! Input and output that all commands share: arguments, results, tables and quoting.
 
 pub(super) mod input;
 pub(super) mod output;

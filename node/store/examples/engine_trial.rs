@@ -1,4 +1,4 @@
-//! Tries an engine (by default fjall) with as many SSTables as a large node has, and with many buckets.
+//! Benchmarks an engine (by default fjall) with as many SSTables as a large node has, and with many buckets.
 //!
 //! ```text
 //! cargo run --release -p quorate-store --example engine_trial -- tables 1000 2000 4000 8000
@@ -10,7 +10,7 @@
 //! `tables` fills a store with that many tiny SSTables, then writes and reads random keys, and prints the
 //! longest waits. `buckets` scans the same records in the order of tokens, spread over that many buckets.
 //! `load` writes that many MiB at full speed with real sizes, and prints the memory. Files go to `TMPDIR`.
-//! Each time comes with the CPU time of the process, which depends less on other work. It needs Linux.
+//! Each timing also shows the process's CPU time, which is less affected by other programs. Requires Linux.
 #![expect(
     clippy::print_stdout,
     clippy::disallowed_methods,
@@ -34,7 +34,7 @@ use rand_pcg::Pcg64Mcg;
 
 type TrialResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The allocator of a node.
+/// The same allocator as the server uses.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -114,7 +114,7 @@ fn write_trial(options: DiskOptions, mib: u64) -> TrialResult {
     let batches = (0..mib * 4).map(|_| random_puts(&mut random, 256, 1, 1_024));
     let (written, took) = timed(|| write_and_read(&mut engine, batches));
     written?;
-    println!("  loading takes {took}");
+    println!("  writing takes {took}");
     let status = fs::read_to_string("/proc/self/status")?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let statistics = engine.reader().statistics();

@@ -2,7 +2,7 @@
 //!
 //! The loop blocks, so the server runs it in a thread of its own. While there is work it uses no
 //! timer, but checks the clock between groups to flush at the configured interval.
-#![expect(clippy::disallowed_methods, reason = "promised intervals need a clock")]
+#![expect(clippy::disallowed_methods, reason = "sync intervals need a clock")]
 
 use quorate_core::storage::{Command, Completion};
 use std::{
@@ -16,7 +16,7 @@ use crate::{
     worker::{CommitWorker, Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX},
 };
 
-/// The longest time between two syncs of the mark file, which holds the number of the last durable commit.
+/// Maximum time between two syncs of the commit marker, the file with the last durable commit's number.
 const MARKER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Executes commands until every sender is dropped, then makes everything durable.
@@ -24,7 +24,7 @@ const MARKER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 /// Senders pass commands in lists: the thread wakes at the first message, so a command sent alone would
 /// get an fsync of its own.
 ///
-/// `sink` receives the completions of each group at once. After a failure, every further command
+/// `sink` receives the completions of each group together. After a failure, every further command
 /// completes as failed; the loop still runs until all senders are dropped, and then returns the
 /// failure.
 pub fn run<E: Engine>(

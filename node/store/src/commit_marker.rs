@@ -1,18 +1,18 @@
-//! The high-water mark: the number of the last durable commit, kept outside of the engine.
+//! The commit marker: the number of the last durable commit, kept in the file `mark` outside the engine.
 //!
-//! The engine cannot distinguish a torn end of its journal from damage in the middle, and drops
-//! everything that follows either. The mark reveals the loss: an engine behind its mark has lost
+//! The engine cannot distinguish a torn end of its journal from corruption in the middle, and drops
+//! everything that follows either. The marker reveals the loss: an engine behind its marker has lost
 //! acknowledged commits.
 //!
 //! The file has two slots of one block each, written alternately, so that a torn write leaves the
-//! other slot intact. The mark is written after its commit is durable and before the commit is
-//! acknowledged, so it is never ahead of an honest disk.
+//! other slot intact. The marker is written after its commit is durable and before the commit is
+//! acknowledged, so it is never ahead of a disk that honours syncs.
 //!
-//! The mark is not synced with every commit. It survives `kill -9` in the page cache, but after a
-//! power cut it may lag by the commits since its last sync, at most a tenth of a second. If damage
+//! The marker is not synced with every commit. It survives `kill -9` in the page cache, but after a
+//! power cut it may lag by the commits since its last sync, at most a tenth of a second. If corruption
 //! takes only commits from that window, the loss goes unnoticed. Closing the window would cost a
 //! third of the throughput: with groups of 32 KiB, on a disk that syncs in 0.23-0.32 ms, writing
-//! the mark takes 0.001 ms, and syncing it with every group 0.13-0.16 ms.
+//! the marker takes 0.001 ms, and syncing it with every group 0.13-0.16 ms.
 #![expect(
     clippy::disallowed_types,
     reason = "adapters of the real disk may touch files"
@@ -29,7 +29,7 @@ const MAGIC: [u8; 8] = *b"QRMARK\0\x01";
 const SLOT_BYTES: u64 = 4096;
 const RECORD_BYTES: usize = 28;
 
-/// The open mark file, which stores the number of the last durable commit.
+/// The open marker file, which stores the number of the last durable commit.
 #[derive(Debug)]
 pub(super) struct CommitMarker {
     file: File,
@@ -37,12 +37,12 @@ pub(super) struct CommitMarker {
     dirty: bool,
     /// The last commit number that this process has written.
     last_sequence: u64,
-    /// The hash of the copy of the node's own state, if that copy is current. It is stored mixed with the
-    /// commit number, so that it turns invalid if release 0.4.0 overwrites only the number.
+    /// The hash of the node metadata's backup file (`meta_copy`), if that is current. It is stored XOR the
+    /// commit number, so that it becomes invalid if release 0.4.0 overwrites only the number.
     pub(super) meta_hash: Option<u64>,
 }
 
-/// What was read from an existing mark file.
+/// What was read from an existing marker file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MarkerContent {
     /// The last commit known to have been durable.
@@ -52,7 +52,7 @@ pub(super) enum MarkerContent {
 }
 
 impl CommitMarker {
-    /// Creates a mark file with commit number zero. Syncs the file, but not its directory entry.
+    /// Creates a marker file with commit number zero. Syncs the file, but not its directory entry.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -75,13 +75,12 @@ impl CommitMarker {
         Ok(marker)
     }
 
-    /// Opens an existing mark file, and reads the commit number in it.
+    /// Opens an existing marker file, and reads the commit number in it.
     pub(super) fn open(path: &Path) -> io::Result<(Self, MarkerContent)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read_slot(&file, 0), read_slot(&file, 1)];
         let found = slots.iter().flatten().max().copied();
-        // The file has two slots for the commit number. Write next to the slot that does not hold the
-        // newest intact number.
+        // The file has two slots. The next write must not overwrite the one with the newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let meta_hash = found.and_then(|(_, hash)| hash);
         let found = found.map_or(MarkerContent::Corrupt, |(sequence, _)| {
@@ -99,10 +98,10 @@ impl CommitMarker {
         ))
     }
 
-    /// Writes the number of a durable commit to the mark file, without syncing the file.
+    /// Writes the number of a durable commit to the marker file, without syncing the file.
     pub(super) fn write(&mut self, sequence: u64) -> io::Result<()> {
-        // A lower mark would hide the loss of acknowledged writes.
-        assert!(self.last_sequence <= sequence, "the mark never falls");
+        // A lower marker would hide the loss of acknowledged writes.
+        assert!(self.last_sequence <= sequence, "the commit marker never decreases");
         self.last_sequence = sequence;
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(&MAGIC);
@@ -117,7 +116,7 @@ impl CommitMarker {
         Ok(())
     }
 
-    /// Syncs the mark file.
+    /// Syncs the marker file.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.dirty {
             self.file.sync_data()?;

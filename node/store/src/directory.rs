@@ -3,16 +3,16 @@
 //! ```text
 //! DIR/FORMAT             "quorate store N", then the engine unless it is fjall; checked first
 //! DIR/lock               locked while a process uses the directory
-//! DIR/mark               the number of the last durable commit, see `mark`
+//! DIR/mark               the number of the last durable commit, see `commit_marker`
 //! DIR/engine/            the engine's own files
 //! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start checks it
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; only `salvage` reads them
 //! DIR/engine.tail-N      the torn end of a journal; never read again
-//! DIR/engine.damaged-N   a table with a damaged block, which a copy has replaced; never read again
+//! DIR/engine.damaged-N   a table with a corrupt block, which a copy has replaced; never read again
 //! DIR/engine.unfinished-N/  an engine whose creation a crash has interrupted; never read again
 //! DIR/drafts/            copies of tables, or of the whole engine, that are being written
 //! DIR/engine.repaired/   a finished copy of the engine, which is about to replace it
-//! DIR/engine.meta        a copy of the node's own state, see `disk::meta_copy`
+//! DIR/engine.meta        a copy of the node's metadata, see `disk::meta_copy`
 //! ```
 //!
 //! This module never deletes a quarantined engine, and ignores all other files in the directory.
@@ -46,7 +46,7 @@ const OLDEST_FORMAT: u32 = 4;
 
 const FORMAT_PREFIX: &str = "quorate store ";
 const REPAIRED_DIR: &str = "engine.repaired";
-/// How the names in a data directory begin.
+/// The name prefixes of the files that belong in a data directory.
 const OWN_FILE_PREFIXES: &[&str] = &[
     ".gitignore",
     ".tmp",
@@ -139,7 +139,7 @@ pub enum OpenError {
     Corrupt {
         /// The path of the data directory.
         dir: PathBuf,
-        /// The evidence.
+        /// A description of the corruption.
         reason: String,
     },
     /// The operating system reported an error. Another attempt may succeed.
@@ -173,7 +173,7 @@ impl DataDirectory {
     /// Creates the directory if necessary, locks it, and checks its format and engine.
     pub(super) fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
-        // Check the format before creating the lock file, so that a refused directory stays unchanged.
+        // Check the format before creating the lock file, so that a rejected directory stays unchanged.
         choose_engine(path, read_format(path)?, options)?;
         fs::create_dir_all(path).map_err(io)?;
         if let Err(error) = make_private(path) {
@@ -227,8 +227,8 @@ impl DataDirectory {
         remove_folder(&self.drafts_path())
     }
 
-    /// Replaces the closed engine by the one in [`drafts_path`](Self::drafts_path). If the process dies after the first
-    /// rename, the next one completes the replacement.
+    /// Replaces the closed engine by the one in [`drafts_path`](Self::drafts_path). If the process dies after
+    /// the first rename, the next process completes the replacement.
     #[cfg(feature = "rocksdb")]
     pub(super) fn replace_engine_by_draft(&self) -> io::Result<()> {
         File::open(self.drafts_path())?.sync_all()?;
@@ -430,8 +430,8 @@ fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
     }
 }
 
-/// Takes all rights to a data directory from its group and from others. Fails if the directory also has other
-/// files, as `/var/lib` would, because their users need it too.
+/// Removes the group's and others' permissions from a data directory. Fails if the directory also holds
+/// unrelated files, as `/var/lib` would, because other users need access to those.
 fn make_private(path: &Path) -> io::Result<()> {
     let mode = fs::metadata(path)?.permissions().mode();
     let private = mode & !0o077;

@@ -1,9 +1,9 @@
 //! The store of real nodes, on either engine.
 //!
-//! Everything that does not depend on the engine is here: the key layout, pieces, commit numbers and the
-//! mark, the disk reserve, and setting aside files that do not open. An engine is reached only through its
-//! `EngineAdapter`. There is one writer, and a commit is one batch with one `fdatasync`. Other threads read through
-//! a [`DiskReader`].
+//! Everything that does not depend on the engine is here: the key layout, record chunks, commit numbers and
+//! the commit marker, the disk reserve, and quarantining files that do not open. An engine is accessed only
+//! through its `EngineAdapter`. There is one writer, and a commit is one batch with one `fdatasync`. Other
+//! threads read through a [`DiskReader`].
 //!
 //! Both engines handle a corrupt SSTable alike. The read or compaction that meets it reports to the
 //! maintenance thread, and waits. That thread drops the unreadable key ranges, and records them as gaps
@@ -65,8 +65,8 @@ impl fmt::Debug for DiskEngine {
 impl DiskEngine {
     /// Opens the data directory `dir`, or creates it.
     ///
-    /// [`OpenReport`] reports every loss; the node decides what follows. After an error the directory
-    /// cannot be used now, but nothing in it was given up.
+    /// [`OpenReport`] describes any data loss, which the caller must handle. An [`OpenError`] means that the
+    /// directory is locked, incompatible, corrupt or inaccessible; no data has been discarded.
     pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let reason = match Self::try_open(dir, options) {
             Err(OpenError::Corrupt { reason, .. }) if options.may_quarantine => reason,
@@ -88,7 +88,7 @@ impl DiskEngine {
         corruption_report_path(dir).exists()
     }
 
-    /// Returns whether `dir` contains a store that was set aside.
+    /// Returns whether `dir` contains a quarantined engine (`engine.refused-N`).
     pub fn has_quarantined_engine(dir: &Path) -> bool {
         let mut entries = dir.read_dir().into_iter().flatten().flatten();
         entries.any(|entry| crate::directory::is_quarantined(&entry.path()))
@@ -100,7 +100,7 @@ impl DiskEngine {
         let marker_path = directory.marker_path();
         let marker_io = |error: io::Error| OpenError::io(&marker_path, &error);
         if !marker_path.try_exists().map_err(marker_io)? {
-            // An empty mark is unreadable, so the loss is still reported if this start fails.
+            // An empty commit marker reads as corrupt, so the loss is still reported if this start fails.
             let created = if existed {
                 fs::write(&marker_path, "")
             } else {
@@ -151,7 +151,7 @@ impl DiskEngine {
         self.reader.clone().waiting_for_repair()
     }
 
-    /// Starts the maintenance thread, and loads the `Meta` table. Stores `loss`, the reason for
+    /// Starts the maintenance thread, and reads the `Meta` table. Stores `loss`, the reason for
     /// a loss of data, so that every start reports it until the node has dealt with it.
     fn finish_open(
         writer: Writer,
@@ -180,12 +180,12 @@ impl DiskEngine {
                 Ok(()) | Err(_) => OpenError::io(&path, &error),
             }
         })?;
-        // Usually there is no report.
+        // Ignore the error: the file usually does not exist.
         let _ = fs::remove_file(corruption_report_path(&dir));
         Ok((engine, lost_writes))
     }
 
-    /// Stores `loss`, and loads the `Meta` table after any necessary repairs. Returns the stored loss.
+    /// Stores `loss`, and reads the `Meta` table after any necessary repairs. Returns the stored loss.
     fn read_node_metadata(
         &mut self,
         loss: Option<String>,

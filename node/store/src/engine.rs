@@ -1,8 +1,8 @@
 //! The interface of a storage engine: an ordered map with atomic, optionally synced batches.
 //!
-//! An engine numbers its commits. The number of the last durable commit is also kept outside of the
-//! engine's own files, in the *mark*. An engine that opens behind its mark has lost acknowledged
-//! commits; this is called amnesia.
+//! An engine numbers its commits. The number of the last durable commit is also kept outside the engine's own
+//! files, in the *commit marker*. An engine that opens at an earlier commit than its marker has lost
+//! acknowledged writes.
 
 use bytes::Bytes;
 pub use quorate_core::storage::ScanBounds;
@@ -12,11 +12,11 @@ use quorate_core::storage::{Table, Unreadable, Write};
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
     /// store has lost (a [gap](quorate_core::storage::gap)). Reads and scans return a record with its
-    /// [pieces](quorate_core::storage::chunks).
+    /// [chunks](quorate_core::storage::chunks).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
-    /// Reads keys in order. A scan stops before the first damaged item; it fails only if
-    /// the very first item is damaged.
+    /// Reads keys in order. A scan stops before the first corrupt item; it fails only if
+    /// the very first item is corrupt.
     fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable>;
 
     /// Applies all writes or none, in order.
@@ -111,7 +111,7 @@ pub enum CommitError {
     Failed(String),
 }
 
-/// The result of opening an engine: its last commit, and any loss or damage that was found.
+/// The result of opening an engine: its last commit, and any loss or corruption that was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenReport {
     /// The number of the last commit.
@@ -130,7 +130,7 @@ pub struct OpenReport {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the store has lost acknowledged writes: {reason}")]
 pub struct LostWrites {
-    /// The evidence for the loss.
+    /// How the loss was detected.
     pub reason: String,
 }
 

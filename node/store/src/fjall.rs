@@ -4,11 +4,11 @@
 //! - There is one keyspace; a table is a one-byte prefix of the key. An idle keyspace would keep
 //!   every journal alive, and each keyspace has its own memtables. Compaction is leveled, and
 //!   values are not stored separately.
-//! - Every batch carries the number of its commit, for the mark and for the audit of the journals.
-//!   Otherwise damage in a journal would silently drop acknowledged batches, and a mere power cut
+//! - Every batch carries the number of its commit, for the commit marker and for the audit of the journals.
+//!   Otherwise corruption in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
 //!
-//! The maintenance thread replaces a corrupt SSTable by its readable parts (`repair`), and gives back the
+//! The maintenance thread replaces a corrupt SSTable by its readable parts (`repair`), and reclaims the
 //! space of dead values (`reclaim_space`).
 
 mod adapter;
@@ -43,7 +43,7 @@ use crate::{
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory. `marker_sequence` is the commit number in the mark.
+/// Opens or creates the engine of a data directory. `marker_sequence` is the number in the commit marker.
 pub(crate) fn open(
     directory: &DataDirectory,
     options: DiskOptions,
@@ -71,7 +71,7 @@ pub(crate) fn open(
     let mut fjall = FjallAdapter::new(handles, path.clone(), options);
     let sequence = match read_commit_number(&*fjall.view(), &SEQUENCE_KEY) {
         Ok(sequence) => sequence,
-        // The commit of the repair stores a new number.
+        // Assume a commit number for now. The repair's own commit stores a new one.
         Err(ReadError::Corrupt(reason)) => {
             fjall.queue.request_repair(&SEQUENCE_KEY, &reason);
             audit.last_commit.unwrap_or(marker_sequence)

@@ -5,8 +5,8 @@
 //! simulator arms faults, and they take effect where a real disk would show them. All randomness
 //! comes from the caller's generator.
 //!
-//! The engine also keeps the mark that real nodes store outside of their engine. So a crash that
-//! takes synced commits (a damaged journal) is detected on reopening, as it is on a real node.
+//! The engine also keeps the commit marker that real nodes store outside of their engine. So a crash that
+//! takes synced commits (a corrupt journal) is detected on reopening, as it is on a real node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use crate::engine::{
     StorePage,
 };
 
-/// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
+/// The engine can undo at least this many synced commits, to simulate a crash that corrupts the journal.
 const UNDO_HISTORY_MAX: usize = 64;
 
 type TableMap = BTreeMap<Bytes, Bytes>;
@@ -42,7 +42,7 @@ pub struct MemoryEngine {
     failed_commit: Option<Vec<Write>>,
     failure: Option<String>,
     faults: PendingFaults,
-    /// Every gap since the engine was opened, also the closed ones.
+    /// Every lost token range since the engine was opened, including ranges that have been refilled.
     earlier_gaps: BTreeSet<Gap>,
 }
 
@@ -87,7 +87,7 @@ enum PutFault {
     Misdirected,
 }
 
-/// Damage to a stored value.
+/// A way to corrupt a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueCorruption {
     /// Bits of the value flip; the engine does not notice.
@@ -132,7 +132,7 @@ impl MemoryEngine {
         self.reset_process_state();
     }
 
-    /// Simulates a power cut that also damages the journal: some of the last synced commits are
+    /// Simulates a power cut that also corrupts the journal: some of the last synced commits are
     /// lost too. Returns false if there was no synced commit to lose.
     pub fn crash_with_corruption(&mut self, rng: &mut impl Rng) -> bool {
         let any = self.synced != 0;
@@ -155,7 +155,7 @@ impl MemoryEngine {
             };
             opened.quarantined = Some(QuarantinedEngine {
                 moved_to: "engine.refused-1".into(),
-                reason: "simulated damage".into(),
+                reason: "simulated corruption".into(),
             });
         }
         if self.image.sequence < self.image.commit_marker {
@@ -203,7 +203,7 @@ impl MemoryEngine {
         self.faults.sync_fails = true;
     }
 
-    /// Makes every commit fail for lack of disk space, or ends that.
+    /// Sets whether every commit fails with [`CommitError::Full`].
     pub fn set_full(&mut self, full: bool) {
         self.faults.full = full;
     }
@@ -223,7 +223,7 @@ impl MemoryEngine {
         self.faults.open_fails = true;
     }
 
-    /// Damages the stored value of a random object, and returns its key, if there is any.
+    /// Corrupts the stored value of a random object, and returns its key, if there is any.
     pub fn corrupt_random_key(
         &mut self,
         rng: &mut impl Rng,
@@ -236,7 +236,7 @@ impl MemoryEngine {
             .then_some(key)
     }
 
-    /// Damages the stored value of one key. Returns false if there was nothing to damage.
+    /// Corrupts the stored value of one key. Returns false if there was nothing to corrupt.
     pub fn corrupt_key(
         &mut self,
         rng: &mut impl Rng,
@@ -278,7 +278,7 @@ impl MemoryEngine {
     }
 
     /// Deletes the records in a range of tokens, and records the range as lost in the `Meta` table, as the
-    /// real engine does with a damaged block.
+    /// real engine does with a corrupt block.
     pub fn lose_block(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| {
             gap.overlaps(token_of(key), token_of(key)) && gap.affects_bucket(bucket_of(key))
@@ -415,7 +415,7 @@ impl Engine for MemoryEngine {
             && self.image.is_unreadable(table, key)
         {
             return Err(Unreadable {
-                reason: format!("simulated damage of {} B", value.len()),
+                reason: format!("simulated corruption of {} B", value.len()),
             });
         }
         if value.is_none() && table == Table::Objects {
@@ -438,7 +438,7 @@ impl Engine for MemoryEngine {
             entries.filter(|(key, _)| table != Table::Objects || bounds.has_bucket_of(key));
         engine::read_page(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
-                let reason = "simulated damage".into();
+                let reason = "simulated corruption".into();
                 return Err(Unreadable { reason });
             }
             Ok(Some((
@@ -487,7 +487,7 @@ impl DiskImage {
         &mut self.tables[table as usize - 1]
     }
 
-    /// Returns a stored value, with its pieces if it is a record. Unreadable pieces are left out.
+    /// Returns a stored value, with its chunks if it is a record. Unreadable chunks are left out.
     fn with_chunks(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
         let get = |table, key: &[u8]| {
             let found = self.table(table).get(key).cloned();

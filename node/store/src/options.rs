@@ -49,7 +49,7 @@ impl FromStr for EngineKind {
 /// Settings of the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskOptions {
-    /// The engine that the operator has chosen. A directory of another engine is refused.
+    /// The engine that the operator has chosen. A directory of another engine is rejected.
     pub engine: Option<EngineKind>,
     /// The engine of a new directory if `engine` is `None`. The default is fjall.
     pub default_engine: EngineKind,
@@ -62,7 +62,7 @@ pub struct DiskOptions {
     /// default is 32 MiB.
     pub table_bytes: u64,
     /// Below this free disk space, records and hints may not grow, so that compaction, deletes and the node's
-    /// own metadata still have room. Below half of it, they can only be removed. The default is 512 MiB.
+    /// own metadata still have space. Below half of it, they can only be removed. The default is 512 MiB.
     pub disk_reserve_bytes: u64,
     /// Below this free disk space, the store compacts even to reclaim only a little space. The default
     /// is 1 GiB.

@@ -1,10 +1,11 @@
 //! The adapter for RocksDB: the engine of large nodes.
 //!
-//! - **Lost commits.** Recovery stops at the first bad record of the WAL, and the mark reveals the loss. A
-//!   truncated MANIFEST can instead lose commits in the middle, so every batch also adds to a counter.
+//! - **Lost commits.** Recovery stops at the first bad record of the WAL, and the commit marker reveals the
+//!   loss. A truncated MANIFEST can instead lose commits in the middle, so every batch also adds to a
+//!   counter.
 //! - **Corruption.** RocksDB cannot drop a corrupt block, and stops all writes once a compaction meets one.
 //!   So `repair` replaces the database by a copy without the file.
-//! - **A full disk.** RocksDB refuses writes after `ENOSPC`, and resumes by itself when there is room. It
+//! - **A full disk.** RocksDB rejects writes after `ENOSPC`, and resumes by itself when there is space. It
 //!   does not if it was just starting a new WAL, and only then is the database reopened.
 //! - **Space.** RocksDB compacts runs of deleted keys by itself; `garbage_estimate` covers scattered deletes.
 
@@ -41,7 +42,7 @@ use crate::{
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory. `marker_sequence` is the commit number in the mark.
+/// Opens or creates the engine of a data directory. `marker_sequence` is the number in the commit marker.
 pub(crate) fn open(
     directory: &DataDirectory,
     options: DiskOptions,

@@ -1,4 +1,4 @@
-//! Reads what is left of a store that does not open, without changing its files.
+//! Recovers the readable data of a store that does not open, without changing its files.
 //!
 //! The engine's list of files is ignored, because it is often the corrupt part. Every SSTable and write-ahead
 //! log is read instead. If a newer entry was lost, an overwritten or deleted one reappears, so the result
@@ -22,7 +22,8 @@ pub struct SalvageReader {
 }
 
 impl SalvageReader {
-    /// Opens an engine's directory, such as `engine.refused-1`. Reads every file once.
+    /// Opens an engine's directory, such as `engine.refused-1`, and reads every file once. Fails if it holds
+    /// no engine files, or needs an engine that this build lacks.
     pub fn open(engine: &Path) -> io::Result<Self> {
         let engine = &engine.canonicalize()?;
         let errors = FileErrors::default();
@@ -46,7 +47,7 @@ impl SalvageReader {
     }
 
     /// Returns each store key of a table with its newest readable value, or with several values if their
-    /// order is unknown. Records include their pieces.
+    /// order is unknown. Records include their chunks.
     pub fn rows(&self, table: Table) -> impl Iterator<Item = (Bytes, Vec<Bytes>)> {
         let mut scans: Vec<_> = self
             .sources
@@ -83,7 +84,7 @@ impl SalvageReader {
         rows.filter(|(_, values)| !values.is_empty())
     }
 
-    /// Reads the values of a key again that [`Self::rows`] has returned, but without any pieces.
+    /// Reads the values of a key again that [`Self::rows`] has returned, but without any chunks.
     pub fn reread(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
         let key = engine_key(table, key);
         let mut by_sequence = BTreeMap::<u64, Vec<Bytes>>::new();
@@ -106,7 +107,7 @@ impl SalvageReader {
             if table == Table::Objects {
                 return Ok::<_, Infallible>(Some(head.clone()));
             }
-            // The key of a piece includes its hash, so any copy is the right one.
+            // The key of a chunk includes its hash, so any copy is the right one.
             let key = engine_key(table, key);
             Ok(self
                 .sources

@@ -1,11 +1,11 @@
 //! Group commit: many commands share one batch and one sync.
 //!
-//! A group consists of all commands that are waiting. There is no timer: while one group is synced,
-//! the next one gathers. All writes of a group are committed before any of its reads is executed.
-//! On a full disk, each command is tried alone.
-//! No client can observe this order, because no command of the group has completed before.
+//! A group consists of all commands that are waiting. There is no timer: while one group is synced, the next
+//! one accumulates. All writes of a group are committed before any of its reads is executed. No client can
+//! observe this order, because no command of the group has completed yet. On a full disk, each command is
+//! tried alone.
 //!
-//! The first failure of the engine poisons the worker for good. It is then unknown what reached the
+//! The first failure of the engine poisons the worker permanently. It is then unknown what reached the
 //! disk, and a repeated sync may report success without having written anything. So nothing is
 //! retried, every later command fails, reads included, and the process should stop.
 
@@ -29,8 +29,8 @@ pub enum Durability {
     /// Writes are acknowledged after their fsync. The default.
     #[default]
     Sync,
-    /// Writes are acknowledged at once, and synced at this interval. A power cut may lose what was
-    /// acknowledged since the last sync.
+    /// Writes are acknowledged before their fsync, which happens at this interval. A power cut may lose the
+    /// writes acknowledged since the last sync.
     Interval {
         /// Milliseconds between syncs.
         ms: u64,
@@ -129,7 +129,7 @@ impl<E: Engine> CommitWorker<E> {
         let mut completions = Vec::with_capacity(pending.len());
         for pending in pending {
             let outcome = match (&pending, &outcome) {
-                // On a full disk, each command is retried alone, so that a refused put does not block
+                // On a full disk, each command is retried alone, so that a rejected put does not block
                 // the deletes of its group.
                 (PendingCommand::Write(_, writes), Err(CommitError::Full)) => {
                     self.commit(writes.clone(), persist)
@@ -153,7 +153,7 @@ impl<E: Engine> CommitWorker<E> {
         outcome
     }
 
-    /// Decides whether the batch is synced at once.
+    /// Decides whether the batch is synced before it is acknowledged.
     ///
     /// The node's own metadata and its hints are always synced, whatever the durability of objects. If
     /// a power cut undid the node's reservation of version-vector ids, two processes of the node could

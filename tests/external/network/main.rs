@@ -1,5 +1,5 @@
-//! A network that is split in two and joined again, with real processes in network namespaces. Both
-//! sides write and read, and both try to change the ring. `sites` has the tests with several sites.
+//! Network partitions between real processes in network namespaces. Both sides read, write and try to change
+//! the ring before the network heals. The multi-site tests are in `sites`.
 
 mod namespaces;
 mod sites;
@@ -30,7 +30,7 @@ fn put(shell: &mut JsonRepl, key: &str, value: &str, context: Option<&str>) -> (
             .map_or_else(String::new, |id| format!(" --op-id {id}"));
         let response = shell.call(&format!("{line}{again}"));
         if response["exit"] == 0 {
-            let context = response["context"].as_str().expect("a put leaves one");
+            let context = response["context"].as_str().expect("a put returns a context");
             let hinted = response["hinted"].as_u64().expect("a number");
             return Ok((context.to_owned(), hinted > 0));
         }
@@ -70,8 +70,8 @@ fn write_on_side(
     hinted
 }
 
-/// Both sides of a network split accept all writes. Afterwards, every node shows what either side has
-/// acknowledged, and nothing that was replaced.
+/// Both sides of a network partition accept all writes. After it heals, every node returns the last
+/// acknowledged value of each side, and no overwritten value.
 #[test]
 fn writes_on_both_sides_of_network_partition_merge_after_heal() {
     let lan = NetnsCluster::with_nodes(5);
@@ -115,7 +115,7 @@ fn writes_on_both_sides_of_network_partition_merge_after_heal() {
     }
 }
 
-/// Keys that exist before a network partition, each with the nodes that hold it.
+/// Maps each key written before the network partition to the numbers of its replica nodes.
 type ReplicasByKey = BTreeMap<String, Vec<usize>>;
 
 /// Checks that a node still serves during a network partition: reads the keys in `old` through it, and writes
@@ -130,7 +130,7 @@ fn check_serves(
     let mut written = Vec::new();
     for (key, replicas) in old {
         let is_reachable = replicas.iter().any(|replica| reached.contains(replica));
-        wait_until("a replica in reach answers", || {
+        wait_until("a reachable replica responds", || {
             let got = shell.call(&format!("get default {key} --timeout 1s"));
             let context = format!("n{node} reads {key} of {replicas:?} in the {cut} cut: {got}");
             if got["exit"] == 0 {
@@ -147,7 +147,7 @@ fn check_serves(
     written
 }
 
-/// Runs `check_serves` on three nodes at once. Each node is given with the nodes that it can reach.
+/// Runs `check_serves` on three nodes concurrently. Each node is paired with the nodes that it can reach.
 fn check_all_serve(
     lan: &NetnsCluster,
     nodes: [(usize, &[usize]); 3],
@@ -171,7 +171,7 @@ fn partial_and_full_network_partitions_allow_reads_and_writes() {
     let mut old = ReplicasByKey::new();
     for number in 0..KEYS {
         let key = format!("old{number}");
-        // The answer must name the replicas only. On a slow machine, fallbacks would be among its nodes.
+        // Use a strict quorum, so that `durable_on` lists no fallbacks even on a slow machine.
         let put = shell.call(&format!(
             "put default {key} before --w 3 --sloppy false --timeout 60s"
         ));
@@ -225,8 +225,8 @@ fn plan_digest(lan: &NetnsCluster, by: usize) -> String {
     digest.to_owned()
 }
 
-/// The minority cannot commit a ring change, and says so, whether or not it already knows that it is
-/// the minority. After the network heals, its operator learns that the majority's change has won.
+/// A ring commit on the minority side returns an error, both before and after the partition is detected.
+/// After the network heals, a pending commit reports that the majority's change was committed first.
 #[test]
 fn majority_ring_change_wins_over_minority_in_network_partition() {
     let lan = NetnsCluster::with_nodes(5);
@@ -234,7 +234,7 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
     let lost = plan_digest(&lan, 1);
     lan.split(&MAJORITY);
 
-    // Commit at once, before any node knows that the other side is unreachable.
+    // Commit immediately, before any node detects the partition.
     let commit = ["ring", "commit", &lost, "--timeout", "110s"];
     let waiting = lan
         .quorate(1, &commit)
@@ -256,7 +256,7 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
     let committed = lan.ok(3, &["ring", "commit", &won]);
     assert_eq!(committed["state"], "moving", "{committed}");
 
-    // Now the node knows that it is in the minority, so it refuses without trying.
+    // The node has now detected that it is in the minority, so it rejects the commit immediately.
     lan.wait_until_up(2, &MINORITY);
     let rejected = lan.run(2, &["ring", "commit", &lost]);
     assert_eq!(rejected.exit, 5, "{}", rejected.json);

@@ -1,12 +1,12 @@
 //! Nodes in separate network namespaces, on a network that can be split in two.
 //!
-//! Each node has a namespace with one address. One more namespace, the switch, has two bridges. To
-//! split the network, the cables of some nodes move to the other bridge. To cut single links, a
-//! node sends its packets for another to a hardware address that nobody has. Everything is created
-//! inside these namespaces, so only they have to be removed. If a test is killed, the next one
-//! removes what it left. This needs root and `ip`.
+//! Each node has a namespace with one address. One more namespace acts as a switch with two bridges. To split
+//! the network, the veth devices of some nodes move to the other bridge. To cut a single link, a static ARP
+//! entry maps the peer to an unused MAC address. All devices are inside these namespaces, so deleting the
+//! namespaces cleans up everything. Each test deletes the namespaces that killed tests have left behind. This
+//! needs root and `ip`.
 //!
-//! The test's own process stays outside, and runs the command line in a node's namespace.
+//! The test process stays outside the namespaces, and runs each `quorate` command inside one of them.
 
 use std::{
     fmt::Write as _,
@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 /// The directory in which `ip netns` keeps the names of namespaces.
 const NETNS_DIR: &str = "/run/netns";
-/// A hardware address that no device has.
+/// An unused MAC address. Packets sent to it are dropped.
 const BLACKHOLE_MAC: &str = "02:00:00:00:00:01";
 const NETNS_PREFIX: &str = "quorate-test-";
 
@@ -43,8 +43,8 @@ impl NetnsCluster {
         Self::in_sites(&vec!["main"; nodes], nodes)
     }
 
-    /// Prepares a node for each entry of `sites`. Starts the first `initial_members` as a cluster, and waits until
-    /// they are up. The others wait for [`Self::start_nodes`].
+    /// Configures a node for each entry of `sites`. Starts the first `initial_members` nodes as a cluster,
+    /// and waits until they are up. Use [`Self::start_nodes`] to start the others.
     pub(crate) fn in_sites(sites: &[&str], initial_members: usize) -> Self {
         static LANS: AtomicU32 = AtomicU32::new(0);
         let number = LANS.fetch_add(1, Ordering::Relaxed);
@@ -60,8 +60,8 @@ impl NetnsCluster {
         lan.write_configs(sites, initial_members);
         lan.start_nodes(initial_members);
         lan.wait_until_all_are_up();
-        // The second configuration names the data directories. Before it, a node that restarts in a network
-        // partition cannot tell its directory from an empty replacement, and does not serve.
+        // Wait for epoch 2, which records the ids of the data directories. Until then, a node that restarts
+        // in a network partition cannot prove that it still has its data, and serves no requests.
         for number in 1..=initial_members {
             wait_until(&format!("n{number} knows the data directories"), || {
                 lan.run(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
@@ -108,15 +108,14 @@ impl NetnsCluster {
             .expect("the quorate binary runs")
     }
 
-    /// Stops all packets between `side` and the other nodes.
+    /// Drops all packets between `side` and the other nodes.
     pub(crate) fn split(&self, side: &[usize]) {
         for number in side {
             self.attach_to_bridge(*number, "far");
         }
     }
 
-    /// Stops all packets between these two groups, without any error for the sender. Other nodes
-    /// still reach both.
+    /// Silently drops all packets between the two groups. Other nodes can still reach both.
     pub(crate) fn cut_links(&self, some: &[usize], others: &[usize]) {
         for (senders, receivers) in [(some, others), (others, some)] {
             for (from, to) in senders
@@ -152,7 +151,7 @@ impl NetnsCluster {
         let switch = self.switch_namespace();
         let veth = format!("port{number}");
         let plugged = ip(&["-n", &switch, "link", "set", &veth, "master", bridge]);
-        plugged.expect("the cable fits");
+        plugged.expect("the veth device is attached");
     }
 
     /// Returns a command that runs in the namespace of node `number`, and sends requests to that
@@ -171,7 +170,7 @@ impl NetnsCluster {
         parse_output(&output)
     }
 
-    /// Runs a command through node `number`, checks that it succeeds, and returns its answer.
+    /// Runs a command through node `number`, checks that it succeeds, and returns its response.
     pub(crate) fn ok(&self, number: usize, args: &[&str]) -> Value {
         let CliResult { exit, json } = self.run(number, args);
         assert_eq!(exit, 0, "{args:?} at n{number}: {json}");
@@ -265,7 +264,7 @@ impl NetnsCluster {
         let mut members = String::new();
         let mut addresses = Vec::new();
         if initial_members < sites.len() {
-            // A transfer pauses after each partition, and on a busy machine it pauses long.
+            // Use few partitions: a transfer pauses after each one, and for a long time on a busy machine.
             members.push_str("[cluster]\npartitions = 16\n");
         }
         for (number, site) in (1..=initial_members).zip(sites) {

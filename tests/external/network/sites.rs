@@ -22,10 +22,10 @@ const EU: RangeInclusive<usize> = 1..=3;
 const US: RangeInclusive<usize> = 4..=6;
 /// A value without repetitions, so that compression leaves it readable in the engine's files.
 const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
-/// The pause between two writes of a client, which leaves the machine time for the change of the ring.
+/// The pause between a client's writes, which leaves CPU time for the ring change.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs a command through a node until it succeeds. A repetition must do no harm.
+/// Retries an idempotent command through a node until it succeeds.
 fn retry(lan: &NetnsCluster, node: usize, line: &str) -> Value {
     let line = format!("{line} --timeout 60s");
     wait_until(&format!("`{line}` succeeds at n{node}"), || {
@@ -33,7 +33,7 @@ fn retry(lan: &NetnsCluster, node: usize, line: &str) -> Value {
     })
 }
 
-/// Repeats a get until the node answers, and returns the values. A key that is not found has none.
+/// Retries a get until it succeeds, and returns the values. The set is empty if the key does not exist.
 fn get(shell: &mut JsonRepl, key: &str, quorum: &str) -> BTreeSet<String> {
     wait_until(&format!("{key} can be read"), || {
         let got = shell.call(&format!("get default {key} {quorum}"));
@@ -66,8 +66,8 @@ fn write_and_read(lan: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -
     written
 }
 
-/// Each site reads and writes while it is cut off, also after all nodes have restarted. Afterwards both
-/// have every acknowledged write, although nobody asks for a repair.
+/// Each site serves reads and writes during a partition, even after all nodes restart. After the network
+/// heals, both sites have every acknowledged write without a manual repair.
 #[test]
 fn partitioned_sites_serve_alone_and_converge_after_heal() {
     let mut lan = NetnsCluster::in_sites(&SITES, 6);
@@ -95,7 +95,7 @@ fn partitioned_sites_serve_alone_and_converge_after_heal() {
     lan.heal();
     lan.wait_until_all_are_up();
     retry(&lan, 4, "cluster wait-converged");
-    // A read asks only its own site, so it cannot fetch what the comparisons have missed.
+    // Reads stay within their site, so read repair cannot hide a write that anti-entropy has missed.
     for node in [1, 4] {
         assert_has_keys(&lan, node, &written.concat());
         let both = get(&mut lan.shell(node), "both", "--pr 2");
@@ -152,8 +152,8 @@ fn commit(lan: &NetnsCluster) {
     lan.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 
-/// Compacts all nodes, and returns for each whether it has the marker. The engine's journal does not count:
-/// it keeps deleted records until it is full.
+/// Compacts all nodes, and returns whether each node's files contain `MARKER`. Ignores the engine's journal,
+/// which retains deleted records until it is full.
 fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
     retry(lan, 1, "compact");
     [1, 2, 3, 4, 5, 6].map(|node| {
@@ -163,8 +163,8 @@ fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
     })
 }
 
-/// A new site gets all keys, and serves them alone. When it is removed, it hands over what it has
-/// acknowledged, and keeps no record.
+/// A new site receives all keys, and can serve them alone. When the site is removed, it hands off its
+/// acknowledged writes and deletes all its records.
 #[test]
 fn site_is_added_and_removed_under_load() {
     let mut lan = NetnsCluster::in_sites(&SITES, 3);

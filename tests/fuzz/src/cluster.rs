@@ -1,6 +1,6 @@
-//! Three nodes of the core in memory, with a bucket of each kind.
+//! An in-memory cluster of three core state machines, with a bucket of each mode.
 //!
-//! The simulator does not fit here: its oracles know every request, and would reject the effects of others.
+//! The simulator is unsuitable for fuzzing: its oracles reject the effects of requests that it did not send.
 
 use std::{
     collections::VecDeque,
@@ -26,10 +26,10 @@ use quorate_wire::{BucketOptions, IndexInfo, Mode, Request, Response};
 use crate::requests::{self, BUCKETS, NOW_MS};
 
 const NODE_NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// Nodes that send more messages than this without a pause are in an endless exchange.
+/// The most messages delivered without advancing time. More than this indicates an endless message loop.
 const MESSAGES_MAX: usize = 20_000;
 
-/// The configuration with which each cluster is founded.
+/// The configuration with which each cluster is bootstrapped.
 pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let members = NODE_NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
     let ring = Ring::initial(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
@@ -57,7 +57,7 @@ pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
     }
 });
 
-/// A message on its way. Nodes are numbered from 0.
+/// A message that is sent but not yet delivered. Nodes are numbered from 0.
 pub(crate) struct InFlightMessage {
     pub(crate) from: usize,
     pub(crate) to: usize,
@@ -67,11 +67,11 @@ pub(crate) struct InFlightMessage {
 pub(crate) struct MemoryCluster {
     nodes: [(Node, CommitWorker<MemoryEngine>); 3],
     pub(crate) network: VecDeque<InFlightMessage>,
-    /// If set, this node gets the requests, and no node can send or fetch a record for a request.
+    /// If set, client requests go to this node, and all peer messages of the data class are dropped.
     pub(crate) isolated: Option<usize>,
     /// The size of the largest record that a node has sent for a read, in bytes.
     pub(crate) largest_record: usize,
-    /// Which nodes have told their server to exit, because they cannot read the configuration.
+    /// Which nodes have stopped because they cannot decode the cluster configuration.
     stopped: [bool; 3],
     elapsed_ms: u64,
     request: RequestId,
@@ -116,7 +116,7 @@ impl MemoryCluster {
         self.await_response()
     }
 
-    /// Gives an administrator's request to the first node.
+    /// Submits a request with the admin role to the isolated node, or else to node 0.
     pub(crate) fn start_request(&mut self, request: Request) {
         self.request.0 += 1;
         let principal = Principal::internal("fuzz", Role::Admin);
@@ -130,13 +130,13 @@ impl MemoryCluster {
         self.handle_outputs(node);
     }
 
-    /// Waits for the answer, longer than any timeout that a request can have.
+    /// Waits for the response, for longer than any possible request timeout.
     pub(crate) fn await_response(&mut self) -> Response {
         self.try_await_response()
             .expect("a node cannot read the configuration")
     }
 
-    /// Like `await_response`, but returns `None` if the request's node stops, which closes the client's connection.
+    /// Like `await_response`, but returns `None` if the node stops, which closes the client's connection.
     pub(crate) fn try_await_response(&mut self) -> Option<Response> {
         self.deliver_all();
         for doubling in 6..36 {
@@ -145,10 +145,10 @@ impl MemoryCluster {
             }
             self.advance_time(1 << doubling);
         }
-        panic!("a request is never answered");
+        panic!("a request never gets a response");
     }
 
-    /// Moves the clocks ahead, and lets the nodes do what is due.
+    /// Advances the clocks, fires due timers and delivers the resulting messages.
     pub(crate) fn advance_time(&mut self, ms: u64) {
         self.elapsed_ms += ms;
         for node in 0..NODE_NAMES.len() {
@@ -176,7 +176,7 @@ impl MemoryCluster {
             }
             self.deliver();
         }
-        panic!("the nodes never fall silent: {:?}", self.network[0].message);
+        panic!("endless message loop: {:?}", self.network[0].message);
     }
 
     fn handle_outputs(&mut self, from: usize) {
@@ -202,7 +202,7 @@ impl MemoryCluster {
                 Output::Reply { id, response } => {
                     assert!(
                         id == self.request && self.response.is_none(),
-                        "a request is answered twice"
+                        "a request gets two responses"
                     );
                     self.response = Some(response);
                 }

@@ -30,7 +30,7 @@ thread_local! {
     static CLUSTER: RefCell<MemoryCluster> = RefCell::new(MemoryCluster::new());
 }
 
-/// Asks for the two pages after a cursor. The input is a byte for its kind, and the cursor without checksum.
+/// Requests the two pages after a cursor. Input: one byte for the kind, then the cursor without its checksum.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let (&kind, body) = input.split_first()?;
     let cursor = with_checksum(kind, body)?;

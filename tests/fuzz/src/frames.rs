@@ -1,4 +1,4 @@
-//! Frames of clients and peers: how they are cut from a stream and decoded, and what nodes do with them.
+//! Fuzzes the framing, decoding and handling of client requests and peer messages.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::{
 /// A frame of each kind of message.
 const GOLDEN_FRAMES: &str = include_str!("../../../node/core/src/message/tests/golden.txt");
 
-/// A stream has the same frames however it arrives. What is decoded survives another encoding.
+/// Checks that framing is independent of read boundaries, and that decoded frames round-trip.
 pub(crate) fn fuzz_stream(input: &[u8]) -> Option<()> {
     let whole = split_frames(input, usize::MAX);
     assert_eq!(whole, split_frames(input, 7));
@@ -50,7 +50,7 @@ pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// A node answers each request once. The input is a sequence of requests: a byte for the kind, and the body.
+/// Checks that each request gets exactly one response. Input: a kind byte and a body for each request.
 pub(crate) fn fuzz_client(mut input: &[u8]) -> Option<()> {
     let mut requests = Vec::new();
     while let Some((&kind, rest)) = input.split_first() {
@@ -69,7 +69,7 @@ pub(crate) fn fuzz_client(mut input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Each seed ends with a write, which meets what the first request has done.
+/// Returns each sample request followed by a write, which runs against the state that the sample left.
 pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
     let pack = |request: &Request| {
         let mut bytes = vec![u8::try_from(request.kind()).unwrap()];
@@ -83,8 +83,8 @@ pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Nodes survive a forged message while they work on a request. The input is the number of a sample request,
-/// the number of messages that arrive first, and the body. It travels ahead of the next true message.
+/// Checks that nodes survive a forged peer message during a request. Input: the index of a sample request,
+/// the number of genuine messages to deliver first, and the body of the forged message.
 pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
     let (&[sample, earlier], body) = input.split_first_chunk()?;
     let mut message = decode_message(body)?;
@@ -109,7 +109,7 @@ pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The true messages of a request have the ids that its nodes wait for.
+/// Returns golden frames and messages captured from sample requests, whose ids match pending calls.
 pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
     let seed = |head: [u8; 2], frame: &[u8]| [&head, &frame[HEADER_BYTES..]].concat();
     let mut seeds: Vec<_> = golden_frames().map(|frame| seed([0, 0], &frame)).collect();
@@ -122,7 +122,7 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
                 break;
             };
             let frame = wire::encode(&next.message).unwrap();
-            // Most messages repeat another one. The size and the start of the name tell them apart.
+            // Most messages are near-duplicates. Keep one for each length and prefix of the variant name.
             if sizes.insert((frame.len(), frame.slice(HEADER_BYTES..HEADER_BYTES + 4))) {
                 seeds.push(seed([sample, earlier], &frame));
             }

@@ -14,13 +14,13 @@ use quorate_harness::{
 };
 use quorate_server::access::token::Claims;
 
-/// A request may ask to wait for minutes. A search has no time for that.
+/// The response timeout. It is short while fuzzing, because a long poll could block for minutes.
 const TIMEOUT: Duration = if cfg!(test) {
     WAIT_MAX
 } else {
     Duration::from_secs(2)
 };
-/// A connection that begins with this byte speaks TLS, so it gets an alert and no answer in HTTP.
+/// The first byte of a TLS connection. The server responds to it with a TLS alert instead of HTTP.
 const TLS_HANDSHAKE: u8 = 0x16;
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const BUCKETS: [(&str, &str); 5] = [
@@ -35,7 +35,7 @@ thread_local! {
     static NODE: HttpNode = HttpNode::start();
 }
 
-/// No request is answered with 500. The input is the method and the path, lines of headers, an empty line,
+/// Checks that no request returns status 500. The input is the method and path, header lines, an empty line,
 /// and the body.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let response = NODE.with(|node| {
@@ -58,12 +58,12 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         }
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
         Err(_) if input.starts_with(&[TLS_HANDSHAKE]) || is_taken_for_http2(input) => None,
-        Err(error) => panic!("no answer to {}: {error}", input.escape_ascii()),
+        Err(error) => panic!("no response to {}: {error}", input.escape_ascii()),
     }
 }
 
-/// If hyper cannot parse a request, and finds the preface of HTTP/2 next, it closes the connection without an
-/// answer in HTTP/1. Such a request must get 400 without the preface.
+/// Detects a malformed request followed by the HTTP/2 preface, for which hyper closes the connection without
+/// an HTTP/1 response. The same request must return 400 without the preface.
 fn is_taken_for_http2(input: &[u8]) -> bool {
     let mut plain = input.to_vec();
     for at in 0..input.len() {
@@ -114,7 +114,7 @@ impl HttpNode {
         node
     }
 
-    /// Returns the status of the answer.
+    /// Sends the request and returns the HTTP status code.
     fn send(&self, input: &[u8], token: &str, timeout: Duration) -> io::Result<u16> {
         let (head, body) = match input.windows(2).position(|pair| pair == b"\n\n") {
             Some(end) => (&input[..end], &input[end + 2..]),
@@ -128,7 +128,7 @@ impl HttpNode {
             " HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n"
         )?;
         write!(request, "Content-Length: {}\r\n", body.len())?;
-        // The input's headers come before the token, so that they can present another one.
+        // Send the input's headers first, so that they can override the access token.
         for line in lines {
             request.extend([line, b"\r\n"].concat());
         }

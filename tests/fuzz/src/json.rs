@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::model::json::{count_fields, merge_patch, parse, parse_with_limit, render};
 
-/// A patched document can be written and read again, and the same patch then changes nothing.
+/// Checks that a patched document round-trips through JSON, and that the patch is idempotent.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let mut parts = input
         .splitn(2, |byte| *byte == 0)

@@ -1,9 +1,9 @@
-//! Fuzz targets: functions that give any bytes to the product, and panic if it panics or breaks a law.
+//! Fuzz targets: functions that feed arbitrary bytes to Quorate and panic if an invariant is violated.
 //!
-//! The script `run` searches for such bytes with libFuzzer. `cargo test` replays the inputs with which a
-//! search begins: seeds that the product's own encoders make, and the files in `corpus`.
+//! The script `run` drives them with libFuzzer. `cargo test` only replays the initial inputs: seeds generated
+//! by Quorate's own encoders, and the files in `corpus`.
 //!
-//! Anybody can compute a checksum. So the targets repair checksums, and reach the code behind them.
+//! An attacker can compute checksums, so the targets fix them up to reach the code behind the validation.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,11 +28,11 @@ use std::fs;
 use data_encoding::HEXLOWER;
 use quorate_harness::workspace;
 
-/// One kind of untrusted input.
+/// A fuzz target for one kind of untrusted input.
 pub struct FuzzTarget {
-    /// The name for the script `run`, and of the file in `corpus`.
+    /// Selects the target in the script `run`, and names its file in `corpus`.
     pub name: &'static str,
-    /// Tries an input. Returns `None` if the product refuses it as malformed.
+    /// Runs one input. Returns `None` if it is rejected as malformed.
     pub run: fn(&[u8]) -> Option<()>,
     /// Makes well-formed inputs.
     seeds: fn() -> Vec<Vec<u8>>,
@@ -63,7 +63,7 @@ impl FuzzTarget {
         Self { name, run, seeds }
     }
 
-    /// Returns the inputs with which a search begins.
+    /// Returns the fuzzer's initial inputs: the generated seeds and the corpus.
     pub fn inputs(&self) -> Vec<Vec<u8>> {
         [(self.seeds)(), self.corpus()].concat()
     }
@@ -80,7 +80,7 @@ impl FuzzTarget {
     }
 }
 
-/// Reads `hex:` and digits, or else text in which `\n` is a line break.
+/// Decodes a corpus line: either `hex:` followed by hex digits, or text with escaped newlines.
 fn parse_line(line: &str) -> Vec<u8> {
     match line.strip_prefix("hex:") {
         Some(digits) => HEXLOWER.decode(digits.as_bytes()).unwrap(),
@@ -97,14 +97,14 @@ mod tests {
     /// The stack of a main thread, on which libFuzzer runs a target.
     const STACK_BYTES: usize = 8 << 20;
 
-    /// Also notices a format that has changed, so that the target would get no further than its first check.
+    /// Runs the initial inputs. Fails if too many are rejected, which indicates that a format has changed.
     fn replay(target: &FuzzTarget) {
         let is_accepted = |input: &&Vec<u8>| (target.run)(input).is_some();
         let seeds = (target.seeds)();
         for seed in &seeds {
             assert!(
                 is_accepted(&seed),
-                "a seed is refused: {}",
+                "a seed is rejected: {}",
                 seed.escape_ascii()
             );
         }

@@ -47,7 +47,7 @@ fn write_seeds() {
     }
 }
 
-/// Replaces one value of MessagePack. libFuzzer alone rarely resizes a value without breaking the rest.
+/// Replaces one MessagePack value. libFuzzer's own mutations rarely keep the encoding valid when resizing.
 fn mutate_msgpack_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
     let values = value_ranges(input)?;
     let range = values[random.checked_rem(values.len())?].clone();
@@ -82,14 +82,14 @@ fn mutate_msgpack_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
     Some([&input[..range.start], &value, &input[range.end..]].concat())
 }
 
-/// Returns the places of all numbers, booleans, nils and byte strings. Texts are mostly names of fields.
+/// Returns the byte ranges of all scalar values except strings, which are mostly field names.
 fn value_ranges(input: &[u8]) -> Option<Vec<Range<usize>>> {
     let mut values = Vec::new();
     let mut rest = input;
     while let Some(&marker) = rest.first() {
         let start = input.len() - rest.len();
         match marker {
-            // The head of a map or an array.
+            // Skip the header of a map or an array.
             0x80..=0x9f => rest = &rest[1..],
             0xdc | 0xde => rest = rest.get(3..)?,
             _ => {

@@ -1,8 +1,8 @@
-//! The manifests of backups. Their checksum is optional, and the corpus leaves it out.
+//! Fuzzes the parser of backup manifests. The corpus omits their optional checksum.
 
 use std::path::Path;
 
-/// A manifest that is accepted names only files directly in its own directory.
+/// Checks that an accepted manifest cannot refer to files outside its own directory.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     for file in quorate_node::cli::files_of_backup(input)? {
         assert!(

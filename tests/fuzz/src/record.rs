@@ -1,4 +1,4 @@
-//! What a node reads from its disk: records, and the configuration of the cluster.
+//! Fuzzes the decoders of stored records and of the stored cluster configuration.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ const KEY: RecordKey = RecordKey::new(1, BucketId(1), Bytes::from_static(b"k"));
 const HEADER_BYTES: usize = 7;
 const FLAG_CHUNKS: u8 = 0x80;
 
-/// What is decoded survives another encoding. A record can also be merged and expired, and stored after that.
+/// Checks that decoded input round-trips, and that a record remains encodable after merging and expiry.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     if let Ok(config) = ClusterConfig::from_bytes(input) {
         assert_eq!(
@@ -37,7 +37,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         return Some(());
     }
     let bytes = with_checksums(&KEY, input);
-    // The store follows the list of pieces before anything is checked.
+    // The store reads the chunk list before the record is validated.
     chunks::keys(b"k", &bytes).for_each(drop);
     let (mut record, base) = format::decode_with_base(&KEY, &bytes).ok()?;
     if base.is_empty() {
@@ -76,7 +76,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Returns the record with the checksums that fit its content and this key, as far as it has room for them.
+/// Returns a copy of the record with valid checksums for `key`, unless it is too short to hold them.
 pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
     let mut bytes = record.to_vec();
     let head = hash_chunks(record, &mut bytes).unwrap_or(record.len());
@@ -88,7 +88,7 @@ pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// Writes the hashes of a record's pieces into its copy. Returns the offset of the first piece.
+/// Writes the hashes of the record's chunks into `copy`. Returns the offset of the first chunk.
 fn hash_chunks(record: &[u8], copy: &mut [u8]) -> Option<usize> {
     let mut list = record
         .get(HEADER_BYTES..)
@@ -96,7 +96,7 @@ fn hash_chunks(record: &[u8], copy: &mut [u8]) -> Option<usize> {
     let head = list.try_get_u32_le().ok()? as usize;
     let mut chunks = record.get(head..)?;
     for _ in 0..list.try_get_u8().ok()? {
-        // An input is so short that a length has at most two bytes.
+        // Inputs are short, so a varint length takes at most two bytes.
         let mut length = usize::from(list.try_get_u8().ok()?);
         if length >= 0x80 {
             length = length - 0x80 + (usize::from(list.try_get_u8().ok()?) << 7);

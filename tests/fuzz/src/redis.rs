@@ -1,4 +1,4 @@
-//! What comes from the world of Redis: commands, Lua source and snapshots.
+//! Fuzzes Redis commands, Lua scripts and RDB snapshots.
 
 use std::{fs, io::BufReader, sync::Arc};
 
@@ -15,10 +15,10 @@ use quorate_redis::{
 
 use crate::requests::NOW_MS;
 
-/// Larger values and replies only cost time.
+/// The size limit of values and replies. Larger ones would only slow the fuzzer down.
 const BYTES_MAX: usize = 10_000;
 
-/// Commands are parsed alike however they arrive, and every value that results can be stored and read again.
+/// Checks that parsing is independent of read boundaries, and that every resulting value round-trips.
 pub(crate) fn resp(input: &[u8]) -> Option<()> {
     let whole = parse(input, usize::MAX);
     assert_eq!(whole, parse(input, 7));
@@ -34,7 +34,7 @@ pub(crate) fn resp(input: &[u8]) -> Option<()> {
     whole.1.is_none().then_some(())
 }
 
-/// Returns each command on a key of each type.
+/// Returns a seed for each combination of command and value type.
 pub(crate) fn resp_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![b"*3\r\n$3\r\nset\r\n$1\r\nk\r\n$1\r\n1\r\n".to_vec()];
     for command in COMMANDS {
@@ -46,7 +46,7 @@ pub(crate) fn resp_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// A script ends, leaves a value that can be stored, and changes nothing if it may only read.
+/// Checks that a script terminates, leaves an encodable value, and changes nothing if it is read-only.
 pub(crate) fn lua(input: &[u8]) -> Option<()> {
     let call = ScriptCall {
         script: Arc::new(Script::compile(Bytes::copy_from_slice(input)).ok()?),
@@ -60,8 +60,8 @@ pub(crate) fn lua(input: &[u8]) -> Option<()> {
     check_storable(&state)
 }
 
-/// A snapshot becomes values that can be read again, in both kinds of buckets. Its checksum comes last, so it
-/// hides no code.
+/// Checks that a snapshot converts to decodable values, for plain and sorted buckets. The checksum is
+/// verified last, so it needs no fixing up.
 pub(crate) fn rdb(input: &[u8]) -> Option<()> {
     let [plain, sorted] = [false, true].map(|is_sorted| {
         let target = ImportTarget {
@@ -129,7 +129,7 @@ fn encode(reply: Reply) {
     }
 }
 
-/// Returns `None` if the value is too large to go on.
+/// Checks that the value round-trips. Returns `None` if it exceeds [`BYTES_MAX`].
 fn check_storable(state: &KeyState) -> Option<()> {
     if let Some(value) = &state.value {
         let stored = Some(value.encode()).filter(|stored| stored.len() <= BYTES_MAX)?;

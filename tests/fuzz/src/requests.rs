@@ -8,7 +8,7 @@ use quorate_wire::{
     StagedChange, Subject, UpdateKind, WaitRequest, WatchedRead, WithTimeout, WriteRequest,
 };
 
-/// When every input arrives, in Unix milliseconds.
+/// The wall-clock time at the start of every fuzz case, in Unix milliseconds.
 pub(crate) const NOW_MS: u64 = 1_700_000_000_000;
 /// The names differ in one byte, so that a mutation turns one into another. `a` is sorted and has an index.
 pub(crate) const BUCKETS: [(&str, Mode); 5] = [
@@ -43,7 +43,7 @@ pub(crate) fn first_writes() -> [Request; 5] {
     })
 }
 
-/// Returns requests of all kinds. Inputs of the target `peer` name them by position, so add at the end.
+/// Returns requests of all kinds. Only append to the list: `peer` inputs refer to requests by index.
 pub(crate) fn samples() -> Vec<Request> {
     let mut all = Vec::new();
     for (bucket, update) in [
@@ -132,7 +132,7 @@ pub(crate) fn samples() -> Vec<Request> {
     all
 }
 
-/// The blind put leaves a conflict.
+/// Returns document writes, including a blind put that creates a field conflict.
 fn document_writes() -> [Request; 4] {
     [
         (

@@ -24,9 +24,9 @@ const VALUE_BYTES_MAX: usize = 256 << 10;
 /// The default limit of a bucket. One document may have this size even if the limit on siblings is lower.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 const WRITES_MAX: usize = 24;
-/// What one write may add to a record or a response besides its data.
+/// The metadata that one write may add to a record or a response.
 const OVERHEAD_BYTES: usize = 1 << 10;
-/// A field of six bytes in JSON may be stored with its own dot, and with the tags of the values it hides.
+/// The allowed storage amplification. A six-byte JSON field may need a dot and tags for the values it hides.
 const RECORD_FACTOR: usize = 32;
 
 // The flags of a write.
@@ -60,7 +60,7 @@ struct SizeCheck {
     template: WriteRequest,
     /// The bytes of all writes so far, with their overhead.
     written_bytes: usize,
-    /// True if the record may be the merge of writes that different nodes have admitted.
+    /// Whether replicas may have merged writes that were checked against the size limit separately.
     has_merged: bool,
 }
 
@@ -200,7 +200,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         input(3, &[large(2, 0, 0); 5]),
         input(DOCUMENTS, &[deep(BLIND, 0); 2]),
         input(DOCUMENTS, &[deep(ISOLATED, 0), deep(ISOLATED, 1)]),
-        // Each write ranks below the previous one, whose value is then kept but not shown.
+        // Each write is dated before the previous one, so superseded values stay stored although hidden.
         input(
             DOCUMENTS,
             &[large(0, BLIND | WITH_CONTEXT | BACKDATED, 0); 6],

@@ -5,8 +5,8 @@ use std::{fs, io::Write as _, path::Path, process::Stdio};
 use quorate_harness::{DevCluster, cli_output::export, spawn, wait_until, words};
 use serde_json::json;
 
-/// Backups carry data across changes of the nodes' formats, so every release must restore this
-/// fixture. Never regenerate it: it stands for the backups that users have.
+/// Backups carry data across changes of the disk format, so every release must restore this fixture. Never
+/// regenerate it: it represents users' existing backups.
 #[test]
 fn restore_reads_backup_format_1() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/since");
@@ -35,7 +35,7 @@ fn restore_reads_backup_format_1() {
     assert_eq!(cache["ttl_ms"], 3_153_600_000_000_u64);
 }
 
-/// Release 0.2.0 has made this fixture. Never regenerate it either.
+/// Release 0.2.0 wrote this fixture. Never regenerate it.
 #[test]
 fn restore_reads_0_2_0_backup_with_all_modes_and_index() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/0.2.0");
@@ -363,7 +363,7 @@ fn killed_restore_resumes_grants_without_exposing_other_data() {
         old.ok(&words(&format!("access grant u{user} --read *")));
     }
     old.ok(&words("backup b"));
-    // With the same cluster id, the new cluster looks as if it had been founded again.
+    // Give the backup the new cluster's id, as if the old cluster had been bootstrapped again.
     new.ok(&words("backup b"));
     let mut manifest = old.ok(&words("backup show b")).json;
     manifest["cluster"] = new.ok(&words("backup show b")).json["cluster"].take();

@@ -1,4 +1,4 @@
-//! Backups that somebody has tampered with, and encrypted ones.
+//! Tampered and encrypted backups.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use std::{
 use quorate_harness::{DevCluster, words};
 use serde_json::{Value, json};
 
-/// Key pairs from `age-keygen`, which protect nothing.
+/// Test-only key pairs from `age-keygen`.
 const ANNA_PUBLIC: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
 #[cfg(feature = "encryption")]
 const ANNA_SECRET: &str =
@@ -21,7 +21,7 @@ const BO_PUBLIC: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305e
 const BO_SECRET: &str =
     "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
 
-/// Runs a command that must fail, say `why`, and print no escape character.
+/// Runs a command that must fail. Its output must contain `why`, and no terminal escape character.
 #[track_caller]
 fn assert_fails(dev: &DevCluster, line: &str, why: &str) {
     let output = dev.text_command(&words(line)).output().unwrap();
@@ -40,7 +40,7 @@ fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).unwrap().map(|file| file.unwrap().path())
 }
 
-/// Makes `forged` a copy of the backup `good`, with a changed manifest.
+/// Copies the backup directory `good` to `forged`, applies `change` to its manifest, and returns its path.
 fn forge_backup(dev: &DevCluster, change: impl FnOnce(&mut Value)) -> PathBuf {
     let forged = dev.dir.path().join("forged");
     let _ = fs::remove_dir_all(&forged);
@@ -80,9 +80,9 @@ fn forged_backup_cannot_escape_its_directory() {
         let forged = forge_backup(&dev, |manifest| {
             *manifest.pointer_mut(field).unwrap() = value;
         });
-        assert_fails(&dev, "backup show forged", "backup.json is damaged");
+        assert_fails(&dev, "backup show forged", "backup.json is corrupt");
         fs::rename(forged.join("backup.json"), forged.join("unfinished.json")).unwrap();
-        assert_fails(&dev, "backup forged", "unfinished.json is damaged");
+        assert_fails(&dev, "backup forged", "unfinished.json is corrupt");
     }
 
     let since = |target: &str, id: &Value| {
@@ -165,7 +165,7 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     assert_fails(&dev, "backup monday -R nobody", "no public key");
     assert_fails(&dev, "backup monday -R anna", "expected a public key");
 
-    // The backup waits for the stopped node when it comes to the second bucket.
+    // The second bucket has r=3, so the backup blocks there while n3 is stopped.
     dev.node("stop", 3);
     let mut backup = dev
         .command(&words("backup monday -R both"))
@@ -214,7 +214,7 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     assert_fails(
         &dev,
         "backup verify tuesday -i anna",
-        "damaged: default old",
+        "corrupt: default old",
     );
 
     // A forged manifest does not switch the encryption off.

@@ -1,4 +1,4 @@
-//! Documents on the command line, over HTTP, and in exports and backups. The parts share one cluster.
+//! Documents on the command line, over HTTP, and in exports and backups, all tested on one cluster.
 
 use quorate_harness::{DevCluster, cli_output::stdout_of, http::HttpClient, parse_output, words};
 use serde_json::json;
@@ -7,7 +7,7 @@ const MERGE_PATCH: (&str, &str) = (
     "Content-Type",
     "application/merge-patch+json; charset=utf-8",
 );
-/// No floating-point number would be written like these.
+/// Numbers whose text would change if they were converted to floating point.
 const EXACT_NUMBERS: &str = "[1.10,1e999,18446744073709551617]";
 const WINNING_JSON: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
 
@@ -132,7 +132,7 @@ fn import_values(dev: &DevCluster) {
     );
 }
 
-/// Patches with the same context are concurrent.
+/// Creates conflicts by sending several patches with the same context, which makes them concurrent.
 fn make_conflicts(dev: &DevCluster) {
     let first = dev.ok(&words("put users ann {} --ttl 1h"));
     let numbers = format!(r#"{{"a":1,"n":{EXACT_NUMBERS}}}"#);
@@ -219,7 +219,7 @@ fn restore_conflicts(dev: &DevCluster) {
     );
     assert_eq!(export("copy"), monday[..1]);
 
-    // This changes only the conflicts.
+    // Rewriting the winning values resolves the conflicts without changing the document.
     stdout_of(dev, &format!("patch users ann {WINNING_JSON}"));
     let tuesday = export("users");
     assert!(!tuesday[0].contains("conflicts"), "{tuesday:?}");

@@ -1,4 +1,4 @@
-//! The choice of the storage engine.
+//! Selecting the storage engine.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The health conditions of a node, as each command, health check and log shows them.
+//! How a node's health conditions appear in commands, health checks and the log.
 
 use std::fs;
 
@@ -118,7 +118,7 @@ fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     wait_for_condition(&dev, 1, "certificate_expired", false);
     issue("--host 127.0.0.1");
     wait_for_condition(&dev, 1, "certificate_expired", true);
-    // The node that coordinates a revocation learns of it, even though its peers then disconnect it.
+    // Revoke through n1 itself, so that it sees the revocation before its peers disconnect it.
     wait_until("n1 knows of its revocation", || {
         dev.run_on(
             1,

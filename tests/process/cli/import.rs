@@ -1,4 +1,4 @@
-//! Checks that `import` stores exactly the records that it reports, and refuses other file formats.
+//! Checks that `import` stores exactly the records that it reports, and rejects other file formats.
 
 use std::{
     fs,
@@ -183,8 +183,8 @@ fn rdb_import_converts_hashes_to_documents() {
     }
 }
 
-/// Sends a command to a database through the Redis port. Returns the lines of the answer without those that
-/// state a length, joined by spaces.
+/// Sends a command to a Redis database. Returns the lines of the reply, joined by spaces, without the RESP
+/// length headers.
 fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     let token = dev.token();
@@ -230,7 +230,7 @@ fn rdb_import_preserves_redis_types_and_expiry() {
 
     dev.ok(&words("put redis string older"));
     let CliResult { exit, json } = import_file(RDB_SNAPSHOT, &["redis"]);
-    assert_eq!(exit, 2, "the stream has not moved");
+    assert_eq!(exit, 2, "the stream was not imported");
     assert_eq!([&json["imported"], &json["failed"]], [19, 0], "{json}");
     let left_out = json["left_out"].as_array().unwrap().iter();
     let left_out = left_out.map(|row| json!([row["reason"], row["count"]]));

@@ -1,4 +1,4 @@
-//! A cluster from `quorate init`: its files, its founding, and the replacement of its CA.
+//! Clusters created by `quorate init`: generated files, bootstrap and CA rotation.
 
 use std::{
     fs::{self, File},
@@ -54,7 +54,7 @@ impl InitCluster {
                 .push(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
         }
         for number in 1..=3 {
-            // Retries repeat one write, and each process gets another.
+            // Use the process id as the operation id, so that retries share an id but a restart changes it.
             let node = self.ports.quic(number);
             let id = self.pid(number);
             let put = format!("--node {node} --pin put default probe v --w 3 --op-id {id:032}");
@@ -96,7 +96,7 @@ impl InitCluster {
         run_in(self.dir.path(), &words(&line))
     }
 
-    /// Copies the client's present files into a directory of their own.
+    /// Copies the current client profile and certificates into the new directory `client`.
     fn copy_client_files(&self, client: &str) {
         fs::create_dir(self.path(client)).unwrap();
         copy_dir(
@@ -127,7 +127,7 @@ impl InitCluster {
         made.json["token"].as_str().unwrap().to_owned()
     }
 
-    /// Returns the HTTP status with which each node answers the holder of a token.
+    /// Returns each node's HTTP status for a request with this token.
     fn http_statuses(&self, token: &str) -> [u16; 3] {
         [1, 2, 3].map(|number| {
             let mut stream = TcpStream::connect(self.ports.http(number)).unwrap();
@@ -150,7 +150,7 @@ impl Drop for InitCluster {
     }
 }
 
-/// Sets a flag when it is dropped, also by a failed assertion.
+/// Sets a flag when dropped, so that the load also stops if an assertion fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -159,8 +159,8 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Takes one step of `tls rotate` under load. The load comes from `client`, which is one step behind. Each of
-/// its writes makes new connections, and must succeed. Returns the keys that it wrote.
+/// Runs one step of `tls rotate` while `client` writes with its certificates from before that step. Each
+/// write opens new connections, and must succeed. Returns the keys written.
 fn rotate(cluster: &InitCluster, step: &str, client: &str) -> Vec<String> {
     let done = AtomicBool::new(false);
     let written = AtomicUsize::new(0);
@@ -209,7 +209,7 @@ fn ca_and_token_secret_rotate_under_load() {
     cluster.copy_client_files("signed");
     keys.extend(rotate(&cluster, "retire", "signed"));
 
-    // The client "trusting" accepts the nodes, but its own certificate is of the old CA.
+    // The client "trusting" trusts the new CA, but its own certificate was issued by the old CA.
     for client in ["old", "trusting"] {
         let rejected = cluster.run_as(client, "get default cart");
         assert_eq!(rejected.code(), "denied", "{client}: {}", rejected.json);
@@ -217,7 +217,7 @@ fn ca_and_token_secret_rotate_under_load() {
     assert_eq!(cluster.http_statuses(&old_token), [401; 3]);
     assert_eq!(cluster.http_statuses(&new_token), [200; 3]);
 
-    // The data directories, the new files and a context from before still fit each other.
+    // The data directories and a context from before the rotation still work with the new TLS files.
     cluster.kill();
     cluster.serve();
     let replace = format!("put default cart tea --w 3 --context {}", before.context());
@@ -306,7 +306,7 @@ fn ca_rotation_steps_are_ordered_and_repeatable() {
     }
     assert_eq!(read("n1/tls/cluster.key"), secret, "tokens stay valid");
 
-    // Whoever has left out a node is told how to let it in again.
+    // If a node was omitted from the rotation, the error names the command that renews its certificate.
     for step in ["trust", "sign", "retire"] {
         assert_eq!(run(&format!("tls rotate {step} {some}")).exit, 0);
     }

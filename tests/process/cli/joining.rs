@@ -1,5 +1,5 @@
-//! How clusters begin and grow: one node founds a cluster, others join, and the operator gives them
-//! a place in the ring.
+//! Creating and growing a cluster: one node bootstraps it, others join, and the operator adds them to the
+//! ring.
 
 use std::{
     fs,
@@ -41,7 +41,7 @@ fn added_node_joins_ring_and_survives_kill() {
         "{}",
         rejected.json
     );
-    // A client that asks the waiting node first continues with its next seed.
+    // A client whose first seed node is the pending member fails over to its next seed.
     let (first, second) = (dev.address(4), dev.address(1));
     dev.ok(&["--node", &first, "--node", &second, "get", "default", "k0"]);
     for number in 1..=3 {
@@ -50,7 +50,7 @@ fn added_node_joins_ring_and_survives_kill() {
         assert_eq!(node_states(&status.json), waiting, "as n{number} sees it");
     }
 
-    // The cluster still knows the member that waits to enter the ring, after all nodes were killed.
+    // The cluster remembers the pending member after all nodes are killed.
     for number in 1..=4 {
         dev.node("kill", number);
     }
@@ -232,7 +232,7 @@ fn cluster_bootstraps_from_one_node_and_grows_by_joins() {
         ["v"]
     );
 
-    // The node's directory contains the configuration, so no options are needed.
+    // The data directory now contains the cluster configuration, so a restart needs no `--join`.
     let third = nodes.processes.pop().unwrap();
     kill(third);
     nodes.start(3, &[]);
@@ -277,8 +277,7 @@ fn join_rejects_duplicate_name_and_foreign_ca() {
     );
     assert_eq!(both.exit, 2);
 
-    // A node with a certificate from another CA gets no answer. Its error names the member
-    // that it asked.
+    // A node with a certificate from another CA cannot join. Its error names the member that it contacted.
     let at = nodes.dir.path();
     assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
@@ -303,7 +302,7 @@ fn cluster_check_reports_whether_nodes_may_stop() {
     let two = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
     dev.fails(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
-    // The check whether a node may be stopped counts a killed node as down before gossip has noticed.
+    // `cluster check` counts a killed node as down even before gossip detects the failure.
     dev.node("kill", 1);
     let late = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();

@@ -28,7 +28,7 @@ fn failed_dev_start_cleans_up_and_can_be_retried() {
     dev.ok(&["put", "default", "k", "v"]);
     dev.fails(2, "invalid_argument", &["dev", "--detach", "--nodes", "5"]);
 
-    // A directory with foreign files must not be touched.
+    // `--fresh` must not delete a directory that contains unrelated files.
     let home = dev.dir.path().join("home");
     fs::create_dir(&home).unwrap();
     fs::write(home.join("letter"), "dear").unwrap();
@@ -142,7 +142,7 @@ fn environment_variables_set_options_and_verbose_logs() {
     let json: Value = serde_json::from_slice(&got.stdout).unwrap();
     assert_eq!(json["siblings"][0]["value"], "v");
     assert_eq!(json["replicas"]["asked"], 1);
-    assert!(!got.stderr.is_empty(), "there is something to tell");
+    assert!(!got.stderr.is_empty(), "-v logs to stderr");
     get.env("QUORATE_TIMEOUT", "soon");
     assert_eq!(get.output().unwrap().status.code(), Some(2));
     let addresses = [dev.address(1), dev.address(2)];
@@ -164,7 +164,7 @@ fn status_watch_reports_node_state_changes() {
     // If the reader closes the pipe, the command ends without an error.
     assert_eq!(watch.close_stdout(), Some(0));
     dev.node("start", 2);
-    // `--watch` never ends, so it is refused where each line must have one answer.
+    // The shell prints one response per command, so it rejects a `--watch` that would never end.
     let mut shell = JsonRepl::start(&mut dev.command(&["shell"]));
     assert_eq!(shell.call("cluster status --watch")["exit"], 2);
     assert_eq!(shell.call("ring transfers --watch")["state"], "stable");

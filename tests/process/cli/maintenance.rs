@@ -1,4 +1,4 @@
-//! Commands for maintenance: verify, scrub, drain, and the check whether nodes may be stopped.
+//! The maintenance commands `verify`, `scrub`, `drain` and `cluster check`.
 
 use quorate_harness::DevCluster;
 

@@ -3,7 +3,7 @@
 use quorate_harness::DevCluster;
 use serde_json::json;
 
-/// Checks that a write of this node reaches no other node.
+/// Checks that a write through this node cannot reach its quorum.
 fn assert_isolated(dev: &DevCluster, number: u16) {
     let put = ["put", "default", "probe", "v", "--timeout", "2s"];
     let put = dev.run_on(number, &put);
@@ -59,7 +59,7 @@ fn dev_cut_requires_loopback_address_and_cut_file() {
     let rejected = dev.fails(2, "invalid_argument", &serve);
     assert!(rejected.json.to_string().contains("dev_cut_file"));
 
-    // A node without `dev_cut_file` would ignore a network partition, so `dev cut` must refuse to make one.
+    // A node without `dev_cut_file` would ignore the simulated partition, so `dev cut` must fail.
     let file = dev.path("node1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("dev_cut_file", "# dev_cut_file")).unwrap();

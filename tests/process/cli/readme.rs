@@ -158,7 +158,7 @@ fn data_modelling_doc_examples_match_output() {
     run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "Five recipes"));
 }
 
-/// Stops the processes that a failed test has left running, when it is dropped.
+/// When dropped, kills the processes that a failed test has left running.
 struct KillOnDrop<'a>(&'a Path);
 
 impl Drop for KillOnDrop<'_> {

@@ -12,7 +12,7 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::http::tls::install_certificate;
 
-/// Sends a command to the first node, and returns the first line of the answer.
+/// Sends a command to the first node, and returns the first line of the response.
 fn call_over_tls(
     dev: &DevCluster,
     client: &Arc<ClientConfig>,
@@ -50,7 +50,7 @@ fn redis_port_uses_configured_bucket_and_reloads_certificate() {
     assert_eq!(
         dev.ok(&["get", "redis-2026", "k"]).values(),
         ["v"],
-        "it is no database"
+        "the bucket is not a Redis database"
     );
 
     let new = install_certificate(&dev, "redis");

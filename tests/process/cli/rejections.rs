@@ -1,4 +1,4 @@
-//! Invalid and forbidden requests: their error codes, and that they do no harm.
+//! Invalid and forbidden requests return the right error codes, and have no side effects.
 
 use std::fs;
 
@@ -103,7 +103,7 @@ fn client_certificate_role_limits_allowed_commands() {
         );
     }
 
-    // A certificate from the CA of another cluster is refused.
+    // A certificate from the CA of another cluster is rejected.
     let foreign = other.path("ca");
     fs::remove_dir_all(dev.path("read")).unwrap();
     let outsider = profile("read", foreign.to_str().unwrap());
@@ -179,7 +179,7 @@ fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
             .contains("wieght")
     );
     fs::write(&config, text).unwrap();
-    // The configuration contains the founding members, so these options contradict it.
+    // The configuration file lists the initial members, which conflicts with these options.
     for flag in [
         &["--bootstrap"][..],
         &["--partitions", "64"],

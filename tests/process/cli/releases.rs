@@ -1,4 +1,4 @@
-//! This build reads what releases have written. `releases/make` has made each fixture.
+//! Checks that this build reads data written by earlier releases. `releases/make` creates the fixtures.
 //!
 //! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
 
@@ -26,7 +26,7 @@ fn read(dev: &DevCluster, name: &str) -> String {
     fs::read_to_string(dev.dir.path().join(name)).unwrap()
 }
 
-/// Replaces the addresses of the fixture's cluster in one of its files.
+/// Rewrites one of the fixture's files to use the ports reserved for this test.
 fn use_own_ports(dev: &DevCluster, name: &str) {
     let text = fs::read_to_string(dev.path(name)).unwrap();
     let own = |word: &str| {
@@ -45,7 +45,7 @@ fn use_own_ports(dev: &DevCluster, name: &str) {
     fs::write(dev.path(name), words.collect::<Vec<_>>().join("\"")).unwrap();
 }
 
-/// Checks that the cluster has the fixture's data, and that each mode can go on from there.
+/// Checks that the cluster has the fixture's data, and that the data can still be queried and updated.
 fn check_data(dev: &DevCluster) {
     for bucket in words("default chat pages locks hits users redis") {
         let exported = read(dev, &format!("exports/{bucket}"));
@@ -73,7 +73,7 @@ fn check_data(dev: &DevCluster) {
 /// Unpacks the cluster of a fixture, and makes it ready to start.
 fn prepare(release: &str) -> DevCluster {
     let dev = unpack(release);
-    // The fixture will outlive its certificates.
+    // Renew the fixture's certificates, which may have expired.
     let renew = |holder: &str| {
         dev.ok(&words(
             format!("tls renew --ca quorate-dev/ca {holder}").trim(),
@@ -106,7 +106,7 @@ fn cluster_of_0_3_0_finalized_by_0_4_0_keeps_its_data_tokens_and_contexts() {
 
 /// Checks the data, hints, contexts and tokens of a fixture's cluster that has just started.
 fn check_cluster(dev: &DevCluster) {
-    // Neither repair nor a rebuild may have covered for something that was misread.
+    // Check that no repair or rebuild has run, because either could hide a decoding error.
     let nodes = wait_until("all nodes reach each other at their new addresses", || {
         let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
         let is_healthy = |node: &Value| node["state"] == "up" && node["unreachable"] == json!({});
@@ -164,7 +164,7 @@ fn unfinalized_data_directory_is_rejected_unchanged() {
     let dev = prepare("0.3.0");
     super::engines::assert_start_fails(&dev, "quorate cluster finalize");
 
-    // An interrupted finalization has raised the format, but not the cluster version.
+    // Simulate an interrupted finalization, which has raised the disk format but not the cluster version.
     fs::write(dev.path("node1/data/FORMAT"), "quorate store 4\n").unwrap();
     let serve = words("serve --config quorate-dev/node1/node.toml");
     let error = dev.fails(2, "invalid_argument", &serve).json.to_string();

@@ -1,5 +1,5 @@
-//! Runs the tutorial's commands, and checks by the nodes' metrics that the mechanism that each section
-//! names did the work.
+//! Runs the tutorial's commands, and uses the nodes' metrics to check that each section triggers the
+//! mechanism that it describes.
 //!
 //! The blocks have the same format as in `readme`. In addition, `NAME=$(…)` sets a variable for later
 //! commands, and a command that ends with `# repeat` is run until it prints the expected output.
@@ -19,7 +19,7 @@ const HANDOFF_METRIC: &str = "quorate_hints_replayed_total";
 const READ_REPAIR_METRIC: &str = "quorate_read_repairs_total";
 const ANTI_ENTROPY_METRIC: &str = "quorate_antientropy_keys_repaired_total";
 
-/// Follows the tutorial one section at a time.
+/// Runs the tutorial one section at a time.
 struct TutorialRunner<'a> {
     dev: &'a DevCluster,
     sections: std::str::Split<'static, &'static str>,
@@ -83,9 +83,9 @@ impl<'a> TutorialRunner<'a> {
         }
     }
 
-    /// Follows a section, during which the counter `mechanism` must increase on `nodes`, and no other hint
-    /// or read repair may be counted. Anti-entropy also runs between the nodes that are connected, so its
-    /// counter may always increase; the network partition keeps it from repairing the key on n3.
+    /// Runs a section, and checks that the counter `mechanism` increases on `nodes` while the counters of any
+    /// other hinted handoff or read repair do not. The anti-entropy counter may always increase, because
+    /// connected nodes keep comparing; the network partition stops them from repairing the key on n3.
     fn run_repair_section(&mut self, title: &str, mechanism: &str, nodes: &[u16]) {
         let dev = self.dev;
         let counters = [HANDOFF_METRIC, READ_REPAIR_METRIC, mechanism];
@@ -106,8 +106,8 @@ impl<'a> TutorialRunner<'a> {
         );
     }
 
-    /// Follows a section while the tutorial's load generator runs. Short runs are repeated until the
-    /// section ends, so the load lasts as long as the ring change on any machine.
+    /// Runs a section under the tutorial's load generator. Short runs are repeated until the section ends, so
+    /// that the load covers the whole ring change on any machine.
     fn run_section_under_load(&mut self, title: &str) {
         let dev = self.dev;
         let line = |start| TUTORIAL.lines().find(|it| it.starts_with(start)).unwrap();
@@ -117,7 +117,7 @@ impl<'a> TutorialRunner<'a> {
         let verdict = line("verified: ");
         let commands = self.next_section(title);
         thread::scope(|scope| {
-            // The load stops when the sender is dropped, which a panic also does.
+            // The load stops when the sender is dropped, including on a panic.
             let (_running, stop) = mpsc::channel::<()>();
             scope.spawn(move || {
                 while stop.try_recv() == Err(TryRecvError::Empty) {

@@ -35,7 +35,7 @@ async fn stored_values(dev: &DevCluster, owners: &[u16], key: &str) -> Vec<Vec<S
     for owner in owners {
         let client = dev.pinned_client(*owner).await;
         let got = client.get("default", key).r(1).send().await;
-        let got = got.expect("a replica answers from its own copy");
+        let got = got.expect("a replica responds from its own copy");
         let values = got.siblings.into_iter().map(|sibling| sibling.value);
         let text = values.map(|value| String::from_utf8_lossy(&value).into_owned());
         let mut text: Vec<String> = text.collect();
@@ -97,7 +97,7 @@ fn fallbacks_serve_key_while_all_replicas_are_down() {
     let owners = owners(&dev, "cart");
     let fallbacks = non_owners(&owners);
     runtime.block_on(put(&dev, owners[0], "cart", "milk"));
-    // If a replica was slow, a fallback holds a hint of this value, and would return it below.
+    // Deliver any hint stored for a slow replica, or the fallbacks would return this value below.
     dev.ok(&["cluster", "wait-converged"]);
     for number in &owners {
         dev.node("kill", *number);
@@ -112,7 +112,7 @@ fn fallbacks_serve_key_while_all_replicas_are_down() {
         let client = dev.pinned_client(fallbacks[1]).await;
         // Retry the read: a node asks fallbacks only once gossip has declared the replicas down.
         let get = async || client.get("default", "cart").send().await;
-        wait_until_async("the fallbacks answer the read", get)
+        wait_until_async("the fallbacks serve the read", get)
             .await
             .siblings
     });

@@ -1,4 +1,4 @@
-//! The hash commands of the Redis port, on the top fields of documents.
+//! Redis hash commands on the top-level fields of documents.
 
 use quorate_harness::{
     DevCluster,
@@ -76,7 +76,7 @@ fn hash_changes_merge_after_network_partition() {
     dev.retry(&words("dev cut n3"));
     assert_eq!(west.call("HDEL k a b"), 2);
     assert_eq!(west.call("HSET k c west"), 0);
-    // This side is too small for a read, so its node closes the open connections once.
+    // Reconnect on each attempt: n3 closes its open connections once when it loses its read quorum.
     wait_until("n3 takes a write", || {
         RedisClient::open(&dev, 3).try_call("HMSET k b 0 d east") == Some(json!("+OK"))
     });

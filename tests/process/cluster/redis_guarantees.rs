@@ -1,4 +1,4 @@
-//! What libraries for Redis rely on: the order of a pipeline, cursors, transactions, scripts, blocking pops.
+//! Guarantees that Redis libraries rely on: pipeline order, cursors, transactions, scripts and blocking pops.
 
 use std::thread;
 
@@ -19,7 +19,7 @@ fn last_reply(redis: &mut RedisClient, commands: &str) -> Value {
 }
 
 fn wait_for_blocked(redis: &mut RedisClient, count: usize) {
-    wait_until("so many clients are blocked", || {
+    wait_until("the clients are blocked", || {
         redis.info_field("blocked_clients") == count.to_string()
     });
 }
@@ -72,7 +72,7 @@ fn pipelined_writes_apply_in_order() {
     let dev = DevCluster::shared();
     let mut writer = RedisClient::select(&dev, 1, 5);
     let mut reader = RedisClient::select(&dev, 2, 5);
-    // Without the order, the short pointer would overtake its long document.
+    // If pipelined writes were reordered, the small pointer would be stored before its large document.
     let document = "x".repeat(20_000);
     thread::scope(|scope| {
         let writing = scope.spawn(|| {
@@ -96,7 +96,7 @@ fn pipelined_writes_apply_in_order() {
 
 #[test]
 fn large_pipeline_can_be_sent_before_reading_replies() {
-    // 40 MB in each direction are more than the buffers of the sockets hold.
+    // 40 MB in each direction exceeds the socket buffers.
     const COMMANDS: usize = 400;
     let dev = DevCluster::with_nodes(1);
     let mut redis = RedisClient::open_ready(&dev, 1);
@@ -120,7 +120,7 @@ fn multi_key_transaction_is_rejected_by_default() {
     redis.call("WATCH a");
     assert_eq!(other.call("INCR a"), 2);
     assert_eq!(last_reply(&mut redis, "MULTI, INCR a, EXEC"), Value::Null);
-    // Many clients do not look at the reply to `WATCH`.
+    // A rejected multi-key `WATCH` must abort the transaction, because many clients ignore its reply.
     let unguarded = last_reply(&mut redis, "WATCH a b, MULTI, INCR a, EXEC");
     assert!(has_prefix(&unguarded, "-EXECABORT"), "{unguarded}");
     assert_eq!(redis.call("GET a"), "2");
@@ -186,7 +186,7 @@ fn blocking_pops_are_served_in_order_and_skip_closed_clients() {
     });
     drop(gone);
     wait_for_blocked(&mut watcher, 2);
-    // A value of another type wakes nobody, and the clients of a list do not hold up others.
+    // A value of another type wakes no client, and waiting `BLPOP` clients do not block a later `BZPOPMIN`.
     assert_eq!(pusher.call("SET other text"), "+OK");
     let mut third = RedisClient::open(&dev, 2);
     third.send("BZPOPMIN jobs 0");
@@ -205,7 +205,7 @@ fn queued_blocking_pop_takes_nothing_after_disconnect() {
     let mut gone = RedisClient::open_ready(&dev, 1);
     let mut other = RedisClient::open_ready(&dev, 1);
     assert_eq!(other.call("RPUSH jobs job"), 1);
-    // The first pop holds up the second until the node has seen that the client is gone.
+    // The first pop delays the second until the node detects that the client has disconnected.
     let commands = ["BLPOP empty 0", "BLPOP jobs 0", "SET done 1"];
     let commands = commands.map(|command| encode(command.split(' ')));
     gone.write(&commands.concat()).unwrap();

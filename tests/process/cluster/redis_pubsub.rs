@@ -35,7 +35,7 @@ fn published_messages_reach_all_nodes_in_order() {
     ));
     assert_eq!(new.call("PUBSUB NUMPAT"), 1);
 
-    // Small messages do not overtake large ones, and equal messages all arrive.
+    // Small messages must not overtake large ones, and identical messages must not be deduplicated.
     let large = "x".repeat(300 << 10);
     let payloads: Vec<_> = (0..100)
         .map(|number: u32| match number % 50 {

@@ -1,4 +1,4 @@
-//! No script ends a node by overflowing a native stack, neither in the compiler nor while it runs.
+//! No Redis script can crash a node by overflowing the native stack, during compilation or execution.
 
 use quorate_harness::{
     DevCluster,
@@ -14,10 +14,10 @@ fn call(redis: &mut RedisClient, words: [&str; 3]) -> Value {
     redis.read()
 }
 
-/// Returns scripts with the deepest syntax trees that fit.
+/// Returns scripts with the deepest syntax trees that fit in `SOURCE_BYTES`.
 fn deeply_nested_scripts() -> Vec<String> {
     let mut sources = Vec::new();
-    // The parser limits each chain, but not their sum.
+    // The parser limits the length of each operator chain, but not the total depth of nested chains.
     for link in [
         ".a", "[1]", "()", "''", "{}", ":a()", "+a", "<a", " and a", " or a",
     ] {
@@ -68,7 +68,7 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
         );
     }
 
-    // An attribute would switch on the optimizer, whose recursion the size of the source does not bound.
+    // Attributes are rejected: they enable the optimizer, whose recursion is not bounded by the source size.
     for attribute in ["@native", "@[native]"] {
         let source = format!("{attribute} local function f() end");
         let reply = call(redis, ["EVAL", &source, "0"]);
@@ -79,7 +79,7 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
         "a@native"
     );
 
-    // Each kind of callback nests to Luau's limit. Near it, the library recurses over data as well.
+    // Nest each kind of callback up to Luau's depth limit, and call recursive library functions near it.
     for callback in [
         "string.gsub('a', 'a', f)",
         "table.sort({1, 2}, f)",
@@ -108,7 +108,7 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
         );
     }
 
-    // The garbage collector goes through long chains of tables, metatables and closures.
+    // Luau's garbage collector must traverse long chains of tables, metatables and closures.
     for link in [
         "{last}",
         "setmetatable({}, last)",

@@ -1,4 +1,4 @@
-//! In the documents, "a client" means each of the libraries. So every such sentence needs a case.
+//! A documentation sentence about "a client" applies to every library, so it needs a conformance case.
 
 use std::{fs, path::Path};
 

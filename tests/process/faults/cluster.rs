@@ -109,7 +109,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
     );
 
     dev.node("start", 2);
-    // A read from all replicas repairs what the killed node has missed.
+    // Read with r=3, so that read repair delivers the writes that the killed node missed.
     let all = dev.client().await;
     let mut repaired = Vec::new();
     for line in index.lines() {
@@ -143,8 +143,8 @@ fn max_value(got: &Got) -> u64 {
     numbers.max().unwrap_or(0)
 }
 
-/// With r = w = 1, nodes are killed and return without the latest writes. A session reads what it
-/// wrote, or gets an error, but never an older value.
+/// With r = w = 1, killed nodes restart without the latest writes. A session must read its own writes or get
+/// an error, but never read an older value.
 #[test]
 fn session_reads_stay_monotonic_across_node_kills() {
     let dev = DevCluster::start();

@@ -1,9 +1,9 @@
 //! Runs the conformance suite, `tests/conformance/cases.txt`, against real nodes.
 //!
-//! This module interprets the cases, causes the faults, and judges the answers. A driver for each library
-//! only makes the calls. All libraries take each step at the same time, so they share the slow faults.
+//! This module interprets the cases, injects the faults and checks the responses. Each library's driver only
+//! makes the calls. All libraries run each step concurrently, so a slow fault is injected only once.
 //!
-//! `QUORATE_LIBRARIES` names the libraries, by default `rust_driver`. `ONLY` selects cases by a part of their title.
+//! `QUORATE_LIBRARIES` lists the libraries (default: `rust`). `ONLY` selects cases by a part of their title.
 
 mod proxy;
 mod rust_driver;
@@ -22,20 +22,20 @@ use self::{proxy::FaultProxy, rust_driver::RustDriver};
 
 enum Driver {
     Rust(RustDriver),
-    /// A program that answers each line of JSON with one.
+    /// A program that prints one line of JSON for each line that it reads.
     Subprocess(JsonRepl),
 }
 
-/// One library on its way through the cases.
+/// Runs the cases against one client library.
 struct LibraryRunner<'a> {
     name: &'a str,
     dev: &'a DevCluster,
     runtime: &'a Runtime,
     driver: Driver,
-    /// A second user of the cluster, for the steps that begin with `other_client`.
+    /// A second client, for the steps that begin with "other".
     other_client: RustDriver,
     proxy: FaultProxy,
-    /// The last value of each field of the answers, for `$field`.
+    /// The latest value of each response field, which replaces `$field` in later steps.
     last_fields: Map<String, Value>,
 }
 
@@ -131,7 +131,7 @@ impl<'a> LibraryRunner<'a> {
         }
     }
 
-    /// Takes a step. The error is the answer that the step does not allow.
+    /// Runs a step. Returns the response as an error if it does not match the step's expectation.
     fn run_step(&mut self, step: &str) -> Result<(), String> {
         if let Some(step) = step.strip_prefix("until ") {
             wait_until(step, || self.run_step(step));

@@ -53,7 +53,7 @@ fn open_loop_bench_keeps_its_rate_during_node_kill() {
     let started = stats["ops"].as_u64().unwrap() + stats["not_started"].as_u64().unwrap();
     // The bound has some slack: on a busy machine the run may end late, and the fixed rate schedules more
     // operations.
-    assert!(started <= 900, "never more than what was due: {started}");
+    assert!(started <= 900, "more than the rate allows: {started}");
     assert!(
         stats["latency_us"]["put"]["count"].as_u64() > Some(0),
         "inserts"

@@ -1,4 +1,4 @@
-//! The table of fault pairs: each disk fault in each state of the cluster.
+//! Tests every combination of a disk fault and a cluster state.
 //!
 //! One replica of every key stays intact, so no case may lose an acknowledged write.
 
@@ -24,7 +24,7 @@ enum State {
     Joining,
     NodeDead,
     NodeRebuilding,
-    /// The same fault strikes n2 as well as n1.
+    /// The same fault affects both n1 and n2.
     SecondNode,
 }
 
@@ -53,7 +53,7 @@ macro_rules! table {
     (@test $engine:tt $sample:tt $test:item) => { #[test] #[ignore = "not in the sample"] $test };
 }
 
-// The last two rows need the right to create a user namespace, so `.ci/run` selects their sample by name.
+// The last two rows need permission to create a user namespace, so `.ci/run` selects their cases by name.
 table! {
     //                              stable   joining  dead     rebuilding  second node
     flipped_bit FlippedBit:         -        rocksdb  -        -           rocksdb;
@@ -71,7 +71,7 @@ fn run(fault: Fault, state: State, engine: &str) {
     let loses_store =
         engine == "fjall" && matches!(fault, Fault::TruncatedTable | Fault::MissingTable);
     let has_one_victim = matches!(state, State::Stable | State::Joining);
-    // A majority of the members must keep their stores, and three must remain.
+    // Size the cluster so that a majority keeps its stores, and at least three members remain.
     let nodes = if loses_store && !has_one_victim {
         5
     } else {
@@ -95,10 +95,10 @@ fn run(fault: Fault, state: State, engine: &str) {
     }
     let availability = if has_one_victim { Required } else { Optional };
     data.write(2, availability);
-    poll_status(&dev, "the nodes have met the fault", |status| {
+    poll_status(&dev, "the nodes have hit the fault", |status| {
         let is_met = disks.iter().all(|disk| disk.has_hit_fault(status));
         if !is_met {
-            // Only a compaction reads a block whose rows are all overwritten.
+            // Compact as well, because nothing else reads a block whose rows have all been overwritten.
             dev.run(&words("scrub --timeout 3s"));
             dev.run(&words("compact --timeout 3s"));
         }
@@ -118,7 +118,7 @@ fn run(fault: Fault, state: State, engine: &str) {
             {
                 disk.start();
             }
-            // In the other states, the peers can confirm by themselves that they have the data.
+            // In the other states, the node abandons its store itself once its peers confirm their copies.
             if loses_store && !matches!(state, State::Stable | State::NodeRebuilding) {
                 disk.abandon_if_advised(status);
             }
@@ -136,11 +136,11 @@ fn run(fault: Fault, state: State, engine: &str) {
     });
     assert!(
         loses_store || !disks.iter().any(FaultyDisk::has_abandoned_store),
-        "a node has given up its store"
+        "a node has abandoned its store"
     );
     dev.ok(&words("ring wait"));
     dev.wait_until_settled();
-    // This comes before the reads, whose read repair would complete an incomplete recovery.
+    // Verify before reading, because read repair would hide an incomplete recovery.
     dev.retry(&["verify"]);
     data.check(3, Required);
     data.write(3, Required);
@@ -148,7 +148,7 @@ fn run(fault: Fault, state: State, engine: &str) {
     data.check(3, Required);
 }
 
-/// Injects the fault, and puts the cluster into the state, so that the two overlap.
+/// Injects `fault` and puts the cluster into `state`, so that both are in effect together.
 fn inject_fault_in_state(
     dev: &DevCluster,
     disks: &mut [FaultyDisk<'_>],
@@ -167,7 +167,7 @@ fn inject_fault_in_state(
     }
     match state {
         State::Stable | State::SecondNode => {}
-        // The change cannot finish without n1.
+        // The join cannot finish without n1, so it is still in progress during the fault.
         State::Joining => {
             let epoch = || {
                 wait_until("n2 responds", || {
@@ -192,7 +192,7 @@ fn inject_fault_in_state(
     }
 }
 
-/// Polls slowly, because the commands would otherwise take the processor from the nodes.
+/// Polls `cluster status` until `is_done`, only once per second so as to leave CPU time for the nodes.
 #[track_caller]
 fn poll_status(dev: &DevCluster, what: &str, mut is_done: impl FnMut(&Value) -> bool) {
     wait_until(what, || {
@@ -205,7 +205,7 @@ fn poll_status(dev: &DevCluster, what: &str, mut is_done: impl FnMut(&Value) -> 
     });
 }
 
-/// Where two gaps overlap, the nodes cannot know that the third replica had received every write.
+/// Runs `accept-loss` if advised. Where two gaps overlap, the third replica is not known to be complete.
 fn accept_loss_if_advised(dev: &DevCluster, status: &Value) {
     for node in ["n1", "n2"] {
         if status.to_string().contains(&format!("accept-loss {node}")) {

@@ -47,7 +47,7 @@ async fn revoked_certificate_loses_connections_even_after_renewal() {
     );
     assert!(rejected.json.to_string().contains("revoked"));
 
-    // A member's connections end in both directions.
+    // When a member's certificate expires, its connections close in both directions.
     dev.ok(&words(
         "tls renew --ca quorate-dev/ca quorate-dev/node3/tls --expires 8s",
     ));
@@ -66,7 +66,7 @@ async fn revoked_certificate_loses_connections_even_after_renewal() {
             .any(|line| line.contains("connect to n3") && line.contains("expired"))
     });
 
-    // Without a majority, the error has the id for `revoked_tokens`.
+    // Without a majority the revocation fails, and the error gives the id to add to `revoked_tokens`.
     dev.node("kill", 2);
     let failed = dev.run_on(
         1,

@@ -1,7 +1,7 @@
-//! Every request of every port, by every kind of credential. A request without a row fails this test.
+//! Tries every request on every port with every kind of credential. Fails if a request is not listed here.
 //!
-//! All requests are about the bucket `redis`. Those that would change the cluster have arguments that fail
-//! after the check of access.
+//! All requests target the bucket `redis`. Requests that would change the cluster have invalid arguments, so
+//! they fail after the access check.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ use quorate_wire::{
 use self::Permission::{Admin, Login, Public, Read, ReadAll, Write, WriteAll};
 use super::{connect, token};
 
-/// What a request needs. `Read` and `Write` are about the bucket.
+/// The permission that a request requires. `Read` and `Write` apply to the request's bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Permission {
     Public,
@@ -35,7 +35,7 @@ enum Permission {
     Admin,
 }
 
-/// Each user's name, role, grant, and what it may do.
+/// Each user's name, role, grant and expected permissions.
 const USERS: [(&str, &str, &str, &[Permission]); 9] = [
     (
         "root",
@@ -85,7 +85,7 @@ const USERS: [(&str, &str, &str, &[Permission]); 9] = [
 
 const TIMEOUT_MS: u32 = 30_000;
 
-/// Makes the rows for one type of request. The compiler refuses them unless they cover all variants.
+/// Builds the (permission, request) rows for a request enum. Fails to compile if a variant is missing.
 macro_rules! rows {
     ($type:ty: $($pattern:pat => $rows:expr,)+) => {{
         let _: fn(&$type) = |request| match request { $($pattern)|+ => {} };
@@ -243,7 +243,7 @@ fn quic_rows() -> Vec<(Permission, Request)> {
 
 const ROUTER_SOURCE: &str = include_str!("../../../node/server/src/http.rs");
 
-/// Each route of the router, its methods, and the text that stands for its parameters.
+/// Each row has the required permission, a route, its methods, and the text that replaces its parameters.
 const HTTP_ROWS: &[(Permission, &str, &str, &str)] = &[
     (Public, "/health/live", "GET", ""),
     (Public, "/health/ready", "GET", ""),
@@ -326,7 +326,7 @@ fn check_all_routes_have_rows(admin: &HttpClient) {
         .map(|call| call.split('"').nth(1).unwrap());
     let routes: BTreeSet<_> = routes.collect();
     assert_eq!(routes, HTTP_ROWS.iter().map(|row| row.1).collect());
-    // The other methods of the batch's path belong to the route of keys.
+    // Skip `/kv/_batch`, whose other methods fall through to the route `/kv/{*path}`.
     for (_, route, _, parameters) in HTTP_ROWS.iter().filter(|row| row.1 != "/kv/_batch") {
         for method in words("GET PUT POST PATCH DELETE") {
             let has_row = HTTP_ROWS
@@ -345,7 +345,7 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
     for (required, route, methods, parameters) in HTTP_ROWS {
         for method in words(methods) {
             let is_allowed = rights.contains(required);
-            // This body never arrives, so a refusal must come without it.
+            // Announce a body but never send it, to check that the node rejects the request without it.
             let length = if !is_allowed && method.starts_with('P') {
                 100_000
             } else {
@@ -376,7 +376,7 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
     }
 }
 
-/// Returns each command that the node knows, with the fewest arguments.
+/// Returns each Redis command of the node with its required permission and its minimum number of arguments.
 fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
     let row = |command: &serde_json::Value| {
         let name = command[0].as_str().unwrap();
@@ -414,7 +414,7 @@ fn check_redis(
     };
     let admin = dev.token();
     for (required, command) in rows {
-        // Nothing of the connection's earlier user may stay.
+        // Log in as admin first, to check that `RESET` drops all of the previous user's permissions.
         let mut redis = connect(dev, &admin);
         redis.call("RESET");
         redis.call(&format!("AUTH {token}"));

@@ -88,7 +88,7 @@ async fn connect_writers(dev: &DevCluster, count: usize) -> Vec<CheckedWriter> {
     writers
 }
 
-/// Runs `faults` while four clients write. Afterwards, everything acknowledged must be there.
+/// Starts three nodes, and runs `faults` while four clients write. Panics if an acknowledged write is lost.
 pub fn check_durability(faults: impl FnOnce(&DevCluster) + Send) {
     let dev = DevCluster::start();
     with_writers(&dev, |_| faults(&dev));
@@ -127,7 +127,7 @@ pub fn with_writers(dev: &DevCluster, faults: impl FnOnce(&dyn Fn(u64))) {
     eprintln!("{writes} writes acknowledged");
 }
 
-/// Sleeps while a fault lasts, so that clients run into the fault.
+/// Sleeps for 300 ms, so that clients send requests during the current fault.
 pub fn sleep_during_fault() {
     std::thread::sleep(Duration::from_millis(300));
 }

@@ -1,4 +1,4 @@
-//! Commands that print several lines.
+//! Helpers for commands with multi-line output.
 
 use serde_json::Value;
 

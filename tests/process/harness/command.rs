@@ -1,4 +1,4 @@
-//! Runs commands, and reads what they answer.
+//! Runs commands and parses their output.
 
 use std::{
     fs,
@@ -26,7 +26,7 @@ impl CliResult {
         self.json["error"]["code"].as_str().unwrap_or("none")
     }
 
-    /// Returns the values in the answer to a get, sorted.
+    /// Returns the values in the response to a get, sorted.
     pub fn values(&self) -> Vec<&str> {
         let siblings = self.json["siblings"].as_array();
         let siblings = siblings.unwrap_or_else(|| panic!("no siblings: {}", self.json));
@@ -38,13 +38,13 @@ impl CliResult {
         values
     }
 
-    /// Returns the causal context in the answer.
+    /// Returns the causal context in the response.
     pub fn context(&self) -> &str {
         let context = self.json["context"].as_str();
         context.unwrap_or_else(|| panic!("no context: {}", self.json))
     }
 
-    /// Returns the answer, as `Err` if the command failed.
+    /// Returns the JSON output, as `Err` if the exit code is not 0.
     pub fn result(self) -> Result<Value, Value> {
         if self.exit == 0 {
             Ok(self.json)
@@ -106,7 +106,7 @@ pub fn bash(dir: &Path, line: &str) -> Command {
 
 /// Sends a signal, such as `"TERM"`, to a process.
 pub fn signal(pid: u32, name: &str) {
-    // The shell has `kill` built in. Minimal systems lack the program of that name.
+    // Use the shell's built-in `kill`, because minimal systems lack the standalone program.
     let line = format!("kill -{name} {pid}");
     let status = Command::new("sh").args(["-c", &line]).status();
     assert!(status.unwrap().success(), "{line}");
@@ -124,7 +124,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
 /// Returns the files below `dir` that contain `text`.
 pub fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    // A compaction may remove a file at any time.
+    // Ignore read errors, because a compaction may remove a file at any time.
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
@@ -163,32 +163,32 @@ impl JsonRepl {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
-    /// Reads the next answer.
+    /// Reads the next line of output. Panics unless it is JSON.
     pub fn read_response(&mut self) -> Value {
         let mut line = String::new();
         self.responses.read_line(&mut line).unwrap();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
     }
 
-    /// Sends a line, and reads its answer.
+    /// Sends a line, and reads its response.
     pub fn call(&mut self, line: &str) -> Value {
         self.send_line(line);
         self.read_response()
     }
 
-    /// Closes the program's input, waits for its end, and returns its exit code.
+    /// Closes the program's stdin, waits for it to exit, and returns the exit code (`None` after a signal).
     pub fn wait_for_exit(mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
 
-    /// Closes the program's output, waits for its end, and returns its exit code.
+    /// Closes the program's stdout, waits for it to exit, and returns the exit code (`None` after a signal).
     pub fn close_stdout(mut self) -> Option<i32> {
         drop(self.responses);
         self.child.wait().unwrap().code()
     }
 }
 
-/// Starts a program with pipes for its input, output and errors.
+/// Starts a program with piped stdin, stdout and stderr.
 pub fn spawn(command: &mut Command) -> Child {
     command
         .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! Reads `tests/conformance/cases.txt`, whose head describes its format.
+//! Parses `tests/conformance/cases.txt`, whose header describes the format.
 
 use std::fs;
 
@@ -11,9 +11,9 @@ use crate::workspace;
 pub struct Case {
     /// The first line of the case.
     pub title: String,
-    /// The sentences of the documents that the case proves.
+    /// The documentation sentences that this case verifies.
     pub doc_quotes: Vec<String>,
-    /// The library in which the case cannot be written.
+    /// A library that skips this case, because its API cannot express it.
     pub skipped_library: Option<String>,
     /// Each step with its line number.
     pub steps: Vec<(usize, String)>,
@@ -44,19 +44,19 @@ pub fn all() -> Vec<Case> {
     cases
 }
 
-/// One side of a step: the arguments of a call, or the answer that it must have.
+/// One side of a step `CALL -> RESPONSE`: the call's arguments, or the expected response.
 #[derive(Clone, Default)]
 pub struct StepArgs {
-    /// The words without a name.
+    /// The arguments without a name.
     pub positional: Vec<Value>,
-    /// The words of the form `name=value`.
+    /// The arguments of the form `name=value`.
     pub options: Map<String, Value>,
-    /// The parts behind each `|`.
+    /// The entries of a batch, each of which follows a `|`.
     pub batch_entries: Vec<Self>,
 }
 
 impl StepArgs {
-    /// Parses one side of a step.
+    /// Parses the text on one side of a step's `->`.
     pub fn parse(text: &str) -> Self {
         let value =
             |word: &str| serde_json::from_str::<Value>(word).unwrap_or_else(|_| json!(word));
@@ -85,7 +85,7 @@ impl StepArgs {
         json!({ "words": self.positional, "options": self.options, "entries": batch_entries })
     }
 
-    /// Returns true if these terms describe `response`.
+    /// Whether `response` has the outcome, fields and batch entries that `self` expects.
     pub fn matches(&self, response: &Value) -> bool {
         let outcome = response["error"].as_str().unwrap_or("ok");
         let batch_entries = response["entries"]

@@ -42,8 +42,8 @@ pub struct DevCluster {
 impl DevCluster {
     /// Returns the cluster of three nodes that all tests without faults share, with a new working directory.
     ///
-    /// Other tests run at the same time. So create buckets with names that no other test uses, and leave the
-    /// bucket `default`, the nodes and the ring alone.
+    /// Other tests use it concurrently, so create buckets with unique names, and do not modify the bucket
+    /// `default`, the nodes or the ring.
     pub fn shared() -> Self {
         // A static is never dropped, so the watchdog removes this cluster.
         static CLUSTER: LazyLock<DevCluster> = LazyLock::new(|| {
@@ -72,12 +72,12 @@ impl DevCluster {
         Self::with_nodes(3)
     }
 
-    /// Starts that many nodes, and waits until they are ready.
+    /// Starts `nodes` nodes, and waits until they are ready.
     pub fn with_nodes(nodes: u16) -> Self {
         Self::with_options(nodes, &[])
     }
 
-    /// Starts that many nodes with a storage engine, and waits until they are ready.
+    /// Starts `nodes` nodes with `engine` (`fjall` or `rocksdb`), and waits until they are ready.
     pub fn with_engine(nodes: u16, engine: &str) -> Self {
         Self::with_options(nodes, &["--engine", engine])
     }
@@ -89,7 +89,7 @@ impl DevCluster {
             .stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
-        // On a loaded machine, a node may report that it is ready before it has heard from the others.
+        // On a busy machine, a node may report ready before it has made contact with its peers.
         for number in 1..=nodes {
             wait_until("the nodes have formed a cluster", || {
                 let status = HttpClient::new(&dev, number).get("/v1/status", &[]).json();
@@ -200,7 +200,7 @@ impl DevCluster {
         self.proc_status_bytes(number, "VmRSS:")
     }
 
-    /// Returns the most resident memory that a node has had since its start, in bytes.
+    /// Returns a node's peak resident memory since it started, in bytes.
     pub fn peak_memory(&self, number: u16) -> usize {
         self.proc_status_bytes(number, "VmHWM:")
     }
@@ -218,7 +218,7 @@ impl DevCluster {
     }
 }
 
-/// Commands of `quorate`.
+/// Running `quorate` commands.
 impl DevCluster {
     /// Returns a command with text output, as a person would type it.
     pub fn text_command(&self, args: &[&str]) -> Command {
@@ -253,12 +253,12 @@ impl DevCluster {
         child.wait_with_output().unwrap()
     }
 
-    /// Runs a command that answers with one line of JSON.
+    /// Runs a command, and parses its JSON output.
     pub fn run(&self, args: &[&str]) -> CliResult {
         parse_output(&self.output(args))
     }
 
-    /// Runs a command that sends all its requests to node `number`, and parses its JSON answer.
+    /// Runs a command that sends all its requests to node `number`, and parses its JSON response.
     pub fn run_on(&self, number: u16, args: &[&str]) -> CliResult {
         self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
@@ -289,20 +289,20 @@ impl DevCluster {
         result
     }
 
-    /// Repeats a command until it succeeds, and returns its answer.
+    /// Repeats a command until it succeeds, and returns its response.
     #[track_caller]
     pub fn retry(&self, args: &[&str]) -> Value {
         wait_until(&format!("{args:?} succeeds"), || self.run(args).result())
     }
 
-    /// Plans the staged change of the ring, and returns the result of committing that plan.
+    /// Plans the staged ring change, and returns the result of committing that plan.
     #[track_caller]
     pub fn commit_ring(&self) -> CliResult {
         let plan = self.ok(&["ring", "plan"]).json;
         self.run(&["ring", "commit", plan["digest"].as_str().unwrap()])
     }
 
-    /// Stages one change of the ring, commits it, and waits until the ring is stable.
+    /// Stages one ring change, commits it, and waits until the ring is stable.
     #[track_caller]
     pub fn change_ring(&self, change: &[&str]) {
         self.ok(&[&["ring", "stage"], change].concat());
@@ -322,17 +322,16 @@ impl DevCluster {
 
     /// Sleeps until a copy of a data directory is old enough for the cluster to recognise it as stale.
     ///
-    /// A node that writes raises its directory's incarnation number within two seconds, and tells the other
-    /// nodes within two more. The guarantee under test depends on that age, so this sleeps instead of
-    /// polling.
+    /// A node that writes increments its directory's incarnation number within two seconds, and announces it
+    /// within two more. The guarantee under test depends on that age, so this sleeps instead of polling.
     pub fn sleep_until_copy_is_stale(&self) {
         std::thread::sleep(Duration::from_secs(5));
     }
 
-    /// Sleeps until `restore --replace` would replace what has been written so far.
+    /// Sleeps until all earlier writes are old enough for `restore --replace` to replace them.
     ///
-    /// A restore keeps what was written after its start, and a delayed response makes it date that start too
-    /// early.
+    /// A restore keeps values written after it started, and a delayed response makes its estimate of that
+    /// start time too early.
     pub fn sleep_past_restore_margin(&self) {
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -370,8 +369,8 @@ impl DevCluster {
         self.program(quorate_bench()).args(args).output().unwrap()
     }
 
-    /// Runs `quorate-bench` with the words of `line` and with `more`. The run must find no errors.
-    /// Returns its JSON report and its text.
+    /// Runs `quorate-bench` with the space-separated arguments in `line`, followed by `more`. Returns its
+    /// JSON report and its stderr. Panics if the run fails.
     pub fn bench_report(&self, line: &str, more: &[&str]) -> (Value, String) {
         let output = self.bench(&[&words(line)[..], more, &["--json", "-"]].concat());
         let text = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,7 +1,7 @@
-//! Nodes that run on threads of the test, and a client that sends raw frames.
+//! Nodes that run as threads of the test process, and a client that sends raw frames.
 //!
-//! Tests use them for what the command line and the client library cannot express: invalid frames,
-//! wrong certificates, and the exact error with which a node ends. Nodes are indexed from 0 here.
+//! They cover cases that the command line and the client library cannot: invalid frames, wrong certificates,
+//! and a node's exact exit error. Nodes are indexed from 0 here.
 
 use std::{
     fmt::Write as _,
@@ -51,7 +51,7 @@ pub struct EmbeddedCluster {
 }
 
 impl EmbeddedCluster {
-    /// Writes certificates and configurations for that many nodes, but starts none.
+    /// Writes certificates and configuration files for `nodes` nodes, without starting them.
     pub fn new(nodes: usize) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -68,7 +68,7 @@ impl EmbeddedCluster {
         cluster
     }
 
-    /// Returns the QUIC address of a node. Indexes up to 9 have one, also if the cluster is smaller.
+    /// Returns the QUIC address of a node. Indexes up to 9 are valid, even in a smaller cluster.
     pub fn address(&self, node: usize) -> SocketAddr {
         self.ports.quic(u16::try_from(node + 1).unwrap())
     }
@@ -88,7 +88,7 @@ impl EmbeddedCluster {
         self.node_dir(node).join("node.toml")
     }
 
-    /// Loads a node's configuration.
+    /// Reads a node's configuration file.
     pub fn config(&self, node: usize) -> NodeConfig {
         read_config(&self.config_path(node)).unwrap()
     }
@@ -208,7 +208,7 @@ impl EmbeddedNode {
         }
     }
 
-    /// Waits for a node that stops without being asked.
+    /// Waits for the node to exit by itself.
     pub fn wait_for_exit(mut self) -> Result<ExitReason, ServeError> {
         self.thread.take().unwrap().join().unwrap()
     }
@@ -218,7 +218,7 @@ impl EmbeddedNode {
         self.stop.gracefully();
     }
 
-    /// Stops the node gracefully, and waits for its end.
+    /// Stops the node gracefully, and waits for it to exit.
     pub fn stop(self) -> Result<ExitReason, ServeError> {
         self.request_stop();
         self.wait_for_exit()
@@ -246,13 +246,13 @@ pub struct FrameClient {
 }
 
 impl FrameClient {
-    /// Connects, with retries until the node answers.
+    /// Connects, retrying until the node responds.
     pub async fn connect(address: SocketAddr, credentials: &Credentials) -> Self {
         let connect = async || Self::try_connect(address, credentials, Alpn::Client).await;
         wait_until_async("the node accepts a client", connect).await
     }
 
-    /// Connects once, and exchanges hellos.
+    /// Makes one connection attempt, including the `Hello` handshake.
     pub async fn try_connect(
         address: SocketAddr,
         credentials: &Credentials,
@@ -283,8 +283,8 @@ impl FrameClient {
             return Err(format!("{:?}", Response::decode(reply.kind, &reply.body)));
         }
         let reply: HelloReply = decode_body(&reply.body).unwrap();
-        // An embedded cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
-        // directories. The first Redis write creates a bucket, which is one more.
+        // An embedded cluster starts at epoch 1. Recording the ids of the data directories adds one epoch,
+        // and so does the bucket that the first Redis write creates.
         if credentials.identity().cluster == CLUSTER_ID {
             assert!((1..=3).contains(&reply.ring_epoch));
         }
@@ -296,7 +296,7 @@ impl FrameClient {
         self.send.write_all(bytes).await.map_err(|e| e.to_string())
     }
 
-    /// Reads the next answer. Skips announcements of rings, which a node may send at any time.
+    /// Reads the next response, skipping the ring updates that a node may push at any time.
     pub async fn read(&mut self) -> Result<Frame, String> {
         loop {
             let frame = self.next_frame().await?;
@@ -306,7 +306,7 @@ impl FrameClient {
         }
     }
 
-    /// Waits until the node announces a ring that is `is_expected`, without asking for it.
+    /// Waits until the node pushes a ring that satisfies `is_expected`. Panics on any other kind of frame.
     pub async fn wait_for_ring(&mut self, is_expected: impl Fn(&Ring) -> bool) {
         loop {
             let frame = self.next_frame().await.unwrap();
@@ -331,7 +331,7 @@ impl FrameClient {
         }
     }
 
-    /// Sends a request, and reads its answer. `Err` means that the connection has ended.
+    /// Sends a request, and reads its response. `Err` means that the connection has ended.
     pub async fn try_call(&mut self, request: &Request) -> Result<Response, String> {
         self.last_request_id += 1;
         let mut out = BytesMut::new();
@@ -342,7 +342,7 @@ impl FrameClient {
         Ok(Response::decode(frame.kind, &frame.body).unwrap())
     }
 
-    /// Sends a request, and reads its answer. Panics if the connection ends.
+    /// Sends a request, and reads its response. Panics if the connection ends.
     pub async fn call(&mut self, request: &Request) -> Response {
         self.try_call(request).await.unwrap()
     }

@@ -1,6 +1,6 @@
-//! Runs tests on each storage engine that the programs include.
+//! Runs tests on each storage engine that is compiled in.
 
-/// The engine of a cluster whose test does not choose one.
+/// The storage engine used when a test does not choose one.
 pub const DEFAULT_ENGINE: &str = if cfg!(feature = "rocksdb") {
     "rocksdb"
 } else {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{DevCluster, WAIT_MAX};
 
-/// The HTTP interface of one node, and the client's token.
+/// An HTTP client for one node.
 pub struct HttpClient {
     address: String,
     /// The bearer token. If it is empty, requests have no `Authorization` header.
@@ -83,7 +83,7 @@ impl HttpClient {
         self.request("POST", path, &[], body)
     }
 
-    /// Returns the result of an operation that is alone in its batch.
+    /// Sends a batch containing only `operation`, and returns that operation's result.
     pub fn send_in_batch(&self, operation: &Value) -> Value {
         let body = format!(r#"{{"operations": [{operation}]}}"#);
         self.post("/kv/_batch", body.as_bytes()).json()["results"][0].take()
@@ -109,7 +109,7 @@ impl HttpClient {
         self.send_raw(&bytes)
     }
 
-    /// Returns the request line and headers. With a `length`, they ask the node to close the connection.
+    /// Returns the request line and headers. A `length` adds `Content-Length` and `Connection: close`.
     pub fn request_head(
         &self,
         method: &str,
@@ -168,7 +168,7 @@ impl HttpClient {
     pub fn metrics(&self) -> BTreeMap<String, f64> {
         let response = self.get("/metrics", &[]);
         let text = String::from_utf8(response.body).unwrap();
-        assert!(text.ends_with("# EOF\n"), "OpenMetrics ends so");
+        assert!(text.ends_with("# EOF\n"), "OpenMetrics ends with EOF");
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let samples = lines.map(|line| {
             let (name, value) = line.rsplit_once(' ').unwrap();
@@ -210,7 +210,7 @@ pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
             reader.read_exact(&mut response.body).unwrap();
         }
         None if matches!(response.status, 204 | 304) => {}
-        None => panic!("an answer without a length: {response:?}"),
+        None => panic!("a response without a length: {response:?}"),
     }
     response
 }
@@ -226,7 +226,7 @@ fn read_head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok());
-    let status = status.unwrap_or_else(|| panic!("not an answer: {first:?}"));
+    let status = status.unwrap_or_else(|| panic!("not a response: {first:?}"));
     let mut headers = BTreeMap::new();
     loop {
         let header = line();

@@ -3,7 +3,7 @@
 //! - [`DevCluster`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
 //! - [`http`] and [`redis`] are small clients for those ports, and [`checked_writers`] checks durability.
 //! - [`embedded_cluster`] runs nodes on threads of the test, and sends raw frames to them.
-//! - [`wait_until`] waits for a state. A test sleeps only where the passing of time is its scenario.
+//! - [`wait_until`] polls for a state. Tests sleep only when the behaviour under test depends on time.
 //! - [`quorate`], [`quorate_bench`] and [`example`] return the paths of freshly built programs.
 
 #![allow(

@@ -9,8 +9,8 @@ use std::{
     },
 };
 
-/// The lowest test port. All lie below the ephemeral range, or an outgoing connection could take the
-/// port of a killed node before the node restarts.
+/// The lowest test port. Test ports are below the ephemeral range, so that an outgoing connection cannot take
+/// the port of a killed node before the node restarts.
 const FIRST_PORT: u16 = 11_000;
 const BLOCKS: u32 = 1_000;
 const NODES_MAX: u16 = 10;
@@ -50,8 +50,8 @@ impl Ports {
                 .ok()?
                 .into(),
         };
-        // Other programs, and nodes that a killed test has left behind, hold no reservation. Probe
-        // by connecting: a socket bound as a probe could live on in a process that another test forks.
+        // Other programs and nodes left by killed tests may use ports without a reservation. Probe by
+        // connecting, not binding, because a process forked by another test could inherit a bound socket.
         let mut tcp = (1..=NODES_MAX).flat_map(|number| [ports.http(number), ports.redis(number)]);
         let is_free = tcp.all(|address| TcpStream::connect(address).is_err());
         let udp = fs::read_to_string("/proc/net/udp").unwrap_or_default();

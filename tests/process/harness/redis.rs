@@ -16,7 +16,7 @@ use crate::{DevCluster, WAIT_MAX, wait_until};
 /// A connection to the Redis port of a node.
 pub struct RedisClient(BufReader<TcpStream>);
 
-/// Returns the bytes of a command with these words.
+/// Encodes a command and its arguments as a RESP array.
 pub fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
     let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
     let words: Vec<_> = words.into_iter().map(bulk).collect();
@@ -29,7 +29,7 @@ pub fn has_prefix(reply: &Value, prefix: &str) -> bool {
 }
 
 impl RedisClient {
-    /// Connects and authenticates. Returns `None` if the node does not answer within `timeout`.
+    /// Connects and authenticates. Returns `None` on failure, or if the node does not reply within `timeout`.
     pub fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(timeout)).ok()?;
@@ -38,14 +38,14 @@ impl RedisClient {
         (redis.try_call(&format!("AUTH {token}"))? == "+OK").then_some(redis)
     }
 
-    /// Waits until the node accepts a connection.
+    /// Connects with the admin token, retrying until the node accepts the connection.
     pub fn open(dev: &DevCluster, number: u16) -> Self {
         wait_until("the node accepts a connection", || {
             Self::connect(dev.ports.redis(number), &dev.token(), WAIT_MAX)
         })
     }
 
-    /// Waits until the node also serves database 0.
+    /// Connects with the admin token, retrying until the node serves database 0.
     pub fn open_ready(dev: &DevCluster, number: u16) -> Self {
         wait_until("the node serves database 0", || {
             let mut redis = Self::open(dev, number);
@@ -53,7 +53,7 @@ impl RedisClient {
         })
     }
 
-    /// Waits until the node serves a database. On the shared cluster, each test needs its own database.
+    /// Connects, and waits until `database` is served. Each test on the shared cluster needs its own.
     pub fn select(dev: &DevCluster, number: u16, database: u8) -> Self {
         wait_until("the node serves the database", || {
             let mut redis = Self::open(dev, number);
@@ -73,7 +73,7 @@ impl RedisClient {
             .expect("the connection is open");
     }
 
-    /// Returns `None` if the connection has ended or timed out.
+    /// Reads the next reply. Returns `None` if the connection has closed or timed out.
     pub fn try_read(&mut self) -> Option<Value> {
         let mut line = String::new();
         self.0.read_line(&mut line).ok()?;
@@ -101,7 +101,7 @@ impl RedisClient {
         self.try_read().expect("the connection is open")
     }
 
-    /// Returns `None` if the outcome is unknown.
+    /// Like [`Self::call`], but returns `None` if the connection fails, which leaves the outcome unknown.
     pub fn try_call(&mut self, command: &str) -> Option<Value> {
         self.write(&encode(command.split(' '))).ok()?;
         self.try_read()
@@ -129,7 +129,7 @@ impl RedisClient {
     }
 }
 
-/// Returns a client of node 1, once its messages reach the other nodes.
+/// Connects to node 1, and waits until messages published there reach subscribers on nodes 2 and 3.
 pub fn publisher(dev: &DevCluster) -> RedisClient {
     let mut publisher = RedisClient::open_ready(dev, 1);
     for node in [2, 3] {

@@ -6,14 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a test waits for any state. The limit only ends a test that hangs; it measures nothing.
+/// The timeout of every wait. It only ends a hung test, and is not a performance requirement.
 pub const WAIT_MAX: Duration = Duration::from_mins(3);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The result of one poll. `true`, `Some` and `Ok` end the wait.
 pub trait PollResult {
-    /// What the wait returns.
+    /// The value that the wait returns on success.
     type Output;
 
     /// Returns the output, or a description of the state that was found instead.

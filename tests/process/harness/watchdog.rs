@@ -26,14 +26,14 @@ impl Watchdog {
             .stdin(reader)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Ctrl-C and `timeout` signal the whole process group of the test.
+            // Use a separate process group, because Ctrl-C and `timeout` signal the test's whole group.
             .process_group(0)
             .spawn()
             .unwrap();
         Self { shell, pipe }
     }
 
-    /// Returns a standard input for a command that starts nodes. The watchdog also waits for that command.
+    /// Returns a stdin for a command that starts nodes. It delays the cleanup until that command exits.
     pub(crate) fn keep_alive_stdin(&self) -> Stdio {
         self.pipe.try_clone().unwrap().into()
     }

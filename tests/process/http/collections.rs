@@ -74,7 +74,7 @@ fn items_can_be_written_paged_and_found_by_index() {
     assert_eq!(web.put("/kv/unsorted/k?sort=a", b"v", &[]).status, 400);
 }
 
-/// The worker of "A queue" in `model-data.md`. Each job sorts before all that came earlier.
+/// Runs the worker from "A queue" in `model-data.md`. Jobs arrive in descending order of their sort keys.
 #[test]
 fn queue_worker_gets_all_jobs_regardless_of_arrival_order() {
     let dev = DevCluster::shared();

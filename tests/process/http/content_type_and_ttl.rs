@@ -1,4 +1,4 @@
-//! What a value has beside its bytes: a content type, and a time to live that can be renewed.
+//! Value metadata: the content type, and a renewable time to live.
 
 use quorate_harness::{DevCluster, http::HttpClient, wait_until, words};
 use serde_json::json;
@@ -75,7 +75,7 @@ fn content_type_is_stored_with_each_value() {
     let keep = ("X-Quorate-Keep-Ttl", "true");
     assert_eq!(web.put("/kv/last/no-ttl", b"v", &[keep]).status, 400);
 
-    // The type is part of the request that an operation id stands for.
+    // Reusing an operation id with a different content type counts as a different request.
     let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
     assert_eq!(web.put("/kv/default/once", b"v", &[id, HTML]).status, 200);
     assert_eq!(
@@ -109,7 +109,7 @@ fn renew_changes_ttl_without_resending_value() {
             got.header("x-quorate-expires-at").map(str::to_owned)
         };
         let put = || web.put(&format!("{path}?ttl=1h"), b"open", &[HTML]);
-        // A node refuses a ttl until it has compared its clock with the others.
+        // A node rejects writes with a TTL until it has compared its clock with its peers.
         wait_until("both nodes know the time", || {
             let warm = |web: &HttpClient| web.put(&format!("{path}-warm?ttl=1h"), b"", &[]).status;
             warm(&web) == 200 && warm(&other) == 200 && renew("1h", &[]).status != 503
@@ -122,7 +122,7 @@ fn renew_changes_ttl_without_resending_value() {
         let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
         assert_eq!(renew("5h", &[matching, id]).status, 200);
         assert!(first < expiry().unwrap());
-        // Only in a strong bucket does a renewal make a new version.
+        // A renewal creates a new version, and so invalidates the entity tag, only in a strong bucket.
         let status = if path.contains("exact") { 412 } else { 200 };
         assert_eq!(renew("9h", &[matching]).status, status);
         assert_eq!(renew("0", &[]).status, 200);

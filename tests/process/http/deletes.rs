@@ -1,4 +1,4 @@
-//! A delete without a context means the same alone, in a batch and on the command line.
+//! A delete without a context behaves the same as a single request, in a batch and on the command line.
 
 use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::json;
@@ -28,7 +28,7 @@ fn delete_without_context_removes_value_or_is_rejected() {
             };
             let command = || dev.run(&words(&format!("delete {mode} k"))).json;
             let ways = [&single as &dyn Fn() -> _, &batch, &command];
-            // The command's `--blind` writes a tombstone in every mode, and shows the values that stay.
+            // Skip the CLI for blind deletes: its `--blind` works in every mode, and lists surviving values.
             for delete in &ways[..if blind { 2 } else { 3 }] {
                 write();
                 let error = delete()["error"].take();
@@ -44,7 +44,7 @@ fn delete_without_context_removes_value_or_is_rejected() {
         }
     }
 
-    // A repetition must not read again. The context of a read that found nothing covers no later value.
+    // An operation id requires a context, so that a retry does not reread. An empty context deletes nothing.
     web.put("/kv/default/k", b"later", &[]);
     let mut delete =
         json!({ "op": "delete", "bucket": "default", "key": "k", "op_id": "07".repeat(16) });

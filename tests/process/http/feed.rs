@@ -1,4 +1,4 @@
-//! Waiting and feeds over HTTP.
+//! Long polling and feeds over HTTP.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -42,7 +42,7 @@ fn long_poll_waits_until_etag_changes() {
     }
 }
 
-/// Opens a stream as a browser does, and returns its lines up to the first page that is current.
+/// Opens the feed's event stream as a browser would, and returns its lines until the feed has caught up.
 fn read_event_stream(web: &HttpClient, headers: &[(&str, &str)]) -> String {
     let path = format!("/feed/default?token={}", web.token);
     let head = web.without_token().request_head(
@@ -116,11 +116,11 @@ fn feed_is_served_as_pages_or_resumable_event_stream() {
     );
     assert_eq!(web.without_token().get("/feed/default", &[]).status, 401);
 
-    // A node that is cut off refuses pages, and ends its streams.
+    // A partitioned node rejects feed requests, and ends its event streams with an error.
     let now = other.get("/feed/default", &[]).json();
     let cursor = now["cursor"].as_str().unwrap();
     dev.ok(&words("dev cut n2"));
-    wait_until("n2 refuses the page", || {
+    wait_until("n2 rejects the feed request", || {
         other
             .get(&format!("/feed/default?cursor={cursor}"), &[])
             .status

@@ -1,4 +1,4 @@
-//! How a request names its key, its site and its origin, and how a caller finds the other nodes.
+//! The `key` parameter, the site and CORS headers, and node discovery.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 
@@ -112,7 +112,7 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
         assert_eq!(response.header("access-control-allow-origin"), allowed);
     }
 
-    // Only this status makes a browser repeat a request that it sends on a connection that has just closed.
+    // Idle connections get 408 at shutdown, the only status that makes a browser retry a racing request.
     let idle = BufReader::new(web.connect());
     dev.node("stop", 1);
     assert_eq!(

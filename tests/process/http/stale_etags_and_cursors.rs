@@ -1,18 +1,18 @@
-//! Tags and cursors that a client has saved, after their bucket or their cluster was replaced.
+//! Entity tags and cursors become invalid when their bucket or cluster is recreated.
 
 use std::fs;
 
 use quorate_harness::{DevCluster, http::HttpClient, words};
 
-/// What a client has saved of the bucket `flags`.
+/// The entity tags and cursors that a client has saved from the bucket `flags`.
 struct EtagsAndCursors {
     /// Paths, each with its `ETag`.
     etags: [(&'static str, String); 2],
-    /// Paths with a cursor, each with the status that it gets from another bucket.
+    /// Paths with a cursor, each with the status expected after the bucket is recreated.
     cursors: [(String, u16); 4],
 }
 
-/// Creates and fills the bucket `flags`, always by the same steps.
+/// Creates the bucket `flags`, and fills it with the same data on every call.
 fn fill(dev: &DevCluster) -> EtagsAndCursors {
     for line in [
         "bucket create flags --sorted --mode strong --feed 1h",

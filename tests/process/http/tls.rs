@@ -1,4 +1,4 @@
-//! HTTPS on the port of HTTP.
+//! HTTPS on the same port as plain HTTP.
 
 use std::{
     fs,
@@ -42,7 +42,7 @@ fn get(dev: &DevCluster, client: &Arc<ClientConfig>, name: &'static str) -> io::
     let tls = ClientConnection::new(client.clone(), name.try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(tls, TcpStream::connect(dev.ports.http(1))?);
     let token = dev.token();
-    // Without TLS, the node would refuse this host name.
+    // Without TLS, the node would reject this host name.
     write!(
         stream,
         "GET /kv/default/k HTTP/1.1\r\nHost: db.example\r\nAuthorization: Bearer {token}\r\n\r\n"

@@ -35,7 +35,7 @@ fn traceparent(trace: u128) -> String {
     format!("00-{trace:032x}-{CALLER_SPAN_ID:016x}-01")
 }
 
-/// Reads one export, and confirms it.
+/// Reads and acknowledges one OTLP export request, and returns its spans.
 fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
@@ -86,7 +86,7 @@ fn forwarded_request_has_span_for_each_replica() {
         }
     });
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
-    // Each request goes to the one node that is no replica of its key.
+    // Send each request to the one node that is not a replica of its key.
     for (trace, method, bucket, query) in [
         (1, "PUT", "default", "w=3&pw=3"),
         (2, "GET", "default", "r=3&pr=3"),
@@ -153,7 +153,7 @@ fn hanging_trace_collector_blocks_neither_requests_nor_shutdown() {
     };
     read(1);
     let hanging = collector.accept().unwrap();
-    // These are more spans than the queue holds.
+    // Produce more spans than the export queue holds.
     (0..8).for_each(|_| read(250));
     drop((hanging, collector));
     wait_until("the log names the collector", || {

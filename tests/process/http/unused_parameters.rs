@@ -1,4 +1,4 @@
-//! Input that a request does not use is refused by name, and nothing is applied.
+//! A request with an unused parameter or body is rejected with an error that names it, and is not applied.
 
 use quorate_harness::{DevCluster, http::HttpClient, words};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn assert_rejected(response: &Value, name: &str, case: &str) {
     );
 }
 
-/// The routes come from the node's own description, so a new one is tested too.
+/// Tests every route in the node's `/openapi.json`, so that new routes are covered automatically.
 fn check_every_route(web: &HttpClient) {
     let document = web.get("/openapi.json", &[]).json();
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -69,7 +69,7 @@ fn check_single_requests(web: &HttpClient) {
     };
     assert_rejected(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
     assert_eq!(chunked("GET", "").status, 200);
-    // An escaped name is the same parameter, so this deletes another item.
+    // `%73ort` decodes to `sort`, so this deletes the item `a` and leaves the test's value intact.
     assert_eq!(
         web.delete("/kv/bucket/key?%73ort=a", &[]).json()["sort"],
         "a"

@@ -1,4 +1,4 @@
-//! Cancelled requests, and messages that nodes send unasked.
+//! Cancelled requests, and ring updates that nodes push to clients.
 
 use bytes::BytesMut;
 use quorate_client::tls::Role;
@@ -45,7 +45,7 @@ async fn node_pushes_new_ring_to_clients() {
     let _node = cluster.start(0);
     let mut listener = cluster.client(0, Role::Read).await;
     let mut operator = cluster.client(0, Role::Admin).await;
-    // The first ring change of a new cluster would make the plan obsolete.
+    // Wait for the new cluster's automatic first ring change, which would invalidate the plan.
     super::wait_for_readiness(&cluster, 200).await;
     let mut ask = async |request: RingRequest| match operator
         .call(&request.with_timeout(super::TIMEOUT_MS))

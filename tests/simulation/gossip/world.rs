@@ -28,11 +28,11 @@ pub(crate) struct GossipWorld {
     nodes: Vec<Option<Gossip>>,
     /// Messages that have reached paused processes.
     paused: BTreeMap<usize, VecDeque<(usize, Message)>>,
-    /// Processes that need a second or two for every message.
+    /// CPU-starved processes, whose incoming messages are delayed by up to two seconds.
     starved: BTreeSet<usize>,
     queue: BTreeMap<(Instant, u64), ScheduledEvent>,
     sequence: u64,
-    /// The distinct beliefs that live nodes have held about live nodes, as (subject node, its SWIM
+    /// The distinct states in which live nodes have been observed by their peers, as (observed node, its SWIM
     /// incarnation number, state).
     observed_states: BTreeSet<(usize, u64, MemberState)>,
     rng: Pcg64Mcg,
@@ -80,7 +80,7 @@ impl GossipWorld {
         world
     }
 
-    /// Kills a node for good.
+    /// Kills a node permanently.
     pub(crate) fn kill(&mut self, at: usize) {
         self.nodes[at] = None;
     }
@@ -100,8 +100,7 @@ impl GossipWorld {
         self.paused.entry(at).or_default();
     }
 
-    /// Continues a process. First its overdue timers fire, then it handles the messages that its
-    /// socket's buffer could hold.
+    /// Resumes a paused process. Its overdue timers fire first, and then it handles its buffered messages.
     pub(crate) fn resume(&mut self, at: usize) {
         let inbox = self.paused.remove(&at).unwrap_or_default();
         self.wake(at);

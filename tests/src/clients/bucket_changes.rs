@@ -1,5 +1,5 @@
-//! Decides which buckets clients create, change and drop during a run. Sometimes two changes are
-//! sent at once, to different nodes.
+//! A client that creates, alters and drops buckets. It sometimes sends two changes concurrently to different
+//! nodes.
 
 use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response};
 
@@ -17,7 +17,7 @@ use crate::{
     world::{Event, World, rng::Rng},
 };
 
-/// How long a node may take to answer, in nanoseconds.
+/// How long a node may take to respond, in nanoseconds.
 const TIMEOUT: u64 = 4_000_000_000;
 /// Each change of a bucket sets one of its settings to a unique number, which identifies the change. This is
 /// the first such number; it is above all ordinary values of that setting.
@@ -29,7 +29,7 @@ pub(crate) struct BucketChangeClient {
     rng: Rng,
     interval: Option<u64>,
     nodes: usize,
-    /// The placements of new buckets. Empty if they have only an n.
+    /// The placements from which new buckets choose. Empty if they specify only N.
     placements: &'static [&'static str],
     change_id: u32,
     pub(crate) oracle: BucketOracle,
@@ -44,7 +44,7 @@ impl BucketChangeClient {
             placements: match options.sites.home_site_counts.len() {
                 _ if !options.sites.is_on() => &[],
                 0 => &[PLACEMENT, STRONG_PLACEMENT, EXTRA_PLACEMENT],
-                // If a site dies, the operator moves only these placements to another one.
+                // After a site is lost, the operator moves only these placements to a surviving site.
                 homes => &BUCKETS[..homes],
             },
             change_id: FIRST_CHANGE_ID,
@@ -134,7 +134,6 @@ impl World {
         self.send_bucket_change(target, Some(1));
     }
 
-    /// Sends one change of a bucket to a node.
     fn send_bucket_change(&mut self, target: usize, n: Option<u8>) {
         let request = self.bucket_changes.random_change(n);
         let call = Call::BucketChange(self.bucket_changes.change_id);
@@ -157,7 +156,7 @@ impl World {
         oracle.check_confirmed(change_id, self.now)
     }
 
-    /// Checks that all nodes know the buckets that were agreed on last.
+    /// Checks that every running node lists the buckets of the latest agreed configuration.
     pub(crate) fn compare_buckets(&self) -> CheckResult {
         for process in &self.processes {
             if let Some(node) = &process.machine {

@@ -1,7 +1,7 @@
-//! Bulk loads of one bucket, with its readers and writers. `oracle::bulk_loads` checks the answers.
+//! Bulk loads of one bucket, with concurrent readers and writers. `oracle::bulk_loads` checks the responses.
 //!
-//! Each load writes a mark of its contents to all of [`KEYS`]. Loads are also resumed, replaced, cancelled,
-//! abandoned and rolled back. The bucket has any mode that can be swapped.
+//! Each bulk load writes a value that identifies its bucket generation to all [`KEYS`]. Bulk loads are also
+//! resumed, replaced, cancelled, abandoned and rolled back. The bucket may have any mode that supports swaps.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ const TIMEOUT_MS: u32 = 2_000;
 const LEASE_MS: u32 = 5_000;
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Counter];
 
-/// The owner of the loads, and the clients of their bucket.
+/// The client that runs bulk loads (the loader), and the ordinary clients of the same bucket.
 #[derive(Debug)]
 pub(crate) struct BulkLoadClients {
     rng: Rng,
@@ -40,9 +40,9 @@ pub(crate) struct BulkLoadClients {
     mode: Mode,
     /// The ticket of the last swap that was requested.
     last_swap_ticket: Option<u64>,
-    /// The acknowledged writes of loads, as contents and key.
+    /// The bucket generation and key of each acknowledged write.
     acked_writes: BTreeSet<(String, Bytes)>,
-    /// The owner sends no change before this time.
+    /// The earliest time of the loader's next bucket change.
     next_change: u64,
     pub(crate) oracle: BulkLoadOracle,
 }
@@ -56,7 +56,7 @@ impl BulkLoadClients {
             rng,
             callers: ClientHabits::new(options, 0x5a9c),
             bulk_load: None,
-            // In the other modes, a wrong cluster time can make every write look like a forgotten retry.
+            // Outside LWW mode, a wrong cluster time can make every write look like an expired retry.
             mode: if options.keeps_true_time() {
                 *Rng::new(options.seed, 0x5a9d).pick(&MODES)
             } else {
@@ -69,7 +69,7 @@ impl BulkLoadClients {
         }
     }
 
-    /// Lets the owner learn from an answer.
+    /// Updates the loader's state from a response.
     pub(crate) fn on_response(&mut self, request: &Request, response: &Response) {
         if let (Request::Put(write), Response::Written(_)) = (request, response) {
             self.acked_writes
@@ -79,7 +79,7 @@ impl BulkLoadClients {
         }
     }
 
-    /// Returns a key that the load has yet to write, with the name of its contents.
+    /// Returns the bucket generation of the open bulk load and a key that it has not written yet.
     fn next_missing_key(&self) -> Option<(String, &'static str)> {
         let generation = &self.bulk_load.as_ref()?.contents;
         let is_missing = |key: &&'static str| {
@@ -174,7 +174,7 @@ impl World {
         self.maybe_corrupt(Corruption::BulkLoadedRecord);
     }
 
-    /// Checks that an open load ends by itself after the faults, and that the bucket then serves again.
+    /// Checks that an abandoned bulk load expires after the faults, and that the bucket is then available.
     pub(crate) fn abandon_bulk_load(&mut self) -> CheckResult {
         self.bulk_loads.oracle.reset_service_check();
         let limit = self.now + 60 * SECOND;

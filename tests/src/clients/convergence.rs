@@ -1,4 +1,4 @@
-//! An operator who runs `cluster wait-converged` again and again, under load and faults.
+//! An operator who runs `cluster wait-converged` repeatedly, under load and faults.
 //!
 //! When a wait ends, each write that was acknowledged before it began must be on the disks of all its owners.
 
@@ -28,7 +28,7 @@ pub struct ConvergenceClient {
     began: Option<u64>,
     /// The writes that were acknowledged before this time are checked already.
     checked_until: u64,
-    /// The serial number of the open request, and when it was sent.
+    /// The serial number and send time of the pending request.
     in_flight: Option<(u64, u64)>,
     /// How many waits have ended.
     pub completed_waits: u64,
@@ -48,7 +48,7 @@ impl ConvergenceClient {
 }
 
 impl World {
-    /// Starts the operator in a quarter of the runs. Its repairs would hide faults of the periodic ones.
+    /// Starts the operator in only a quarter of the runs, as its repairs would mask bugs in periodic repair.
     pub(crate) fn plan_convergence(&mut self) {
         if self.convergence.rng.chance(250_000) {
             self.queue
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Sends the operator's next request. More follow by themselves until the faults end.
+    /// Sends the operator's next request. Polling continues until fault injection ends.
     pub fn poll_convergence(&mut self) {
         if !self.faults_on {
             return;
@@ -89,7 +89,7 @@ impl World {
         {
             client.wait = ConvergenceWait::default();
             client.completed_waits += 1;
-            // New owners get their data by a ring change, for which `ring wait` waits.
+            // Skip the check during a ring change: waiting for new owners is the job of `ring wait`.
             if self.rings.is_stable() && self.rings.newest().epoch.get() == report.epoch {
                 self.record_check(self.check_converged(began));
                 self.convergence.checked_until = began;

@@ -1,5 +1,5 @@
-//! Clients of counters and sets. They repeat unanswered writes through other nodes, delete with old
-//! contexts, and renew members.
+//! Clients of counters and sets. They retry timed-out writes through other nodes, delete with stale contexts,
+//! and renew set members.
 
 mod expiry;
 pub(crate) mod set_members;
@@ -40,23 +40,23 @@ use crate::{
 const SECOND: u64 = 1_000_000_000;
 /// The mean time between two operations, in nanoseconds.
 const INTERVAL: u64 = SECOND / 25;
-/// How many counters and how many members are in use at a time.
+/// The number of counters, and of set members, that are in use at a time.
 const ACTIVE_KEYS: usize = 3;
-/// A counter is in use for this many increments. The rest come one by one, after deletes and expiries.
+/// A counter is retired after this many increments. It then gets occasional ones, after deletes and expiry.
 const INCREMENTS_WHILE_ACTIVE: usize = 22;
 const ATTEMPTS_MAX: u32 = 4;
-/// The operations take turns among this many clients.
+/// Operations are assigned round-robin to this many clients.
 const CLIENTS: usize = 6;
 
 /// What an operation does, and to which counter or member.
 #[derive(Clone, Debug)]
 enum CounterAction {
-    /// The increment with this number.
+    /// An increment, as (counter, index of the increment).
     Increment(usize, usize),
     Read(usize),
-    /// A delete, and the value that its author has read.
+    /// A delete, as (counter, value that the client had read).
     Reset(usize, i64),
-    /// The add, put or renewal with this number.
+    /// An add, put or renewal, as (set member, index of the write).
     Add(usize, usize),
     ReadMember(usize),
     Remove(MemberRead),
@@ -66,20 +66,20 @@ enum CounterAction {
 struct Operation {
     action: CounterAction,
     request: Request,
-    /// The id of a write, from its first attempt on.
+    /// The operation id of a write, assigned at its first attempt.
     id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
     has_response: bool,
 }
 
-/// The clients of counters and sets, and what they know.
+/// The clients of counters and sets, and the history of their operations.
 #[derive(Debug)]
 pub(crate) struct CounterClients {
     rng: Rng,
     callers: ClientHabits,
     operations: Vec<Operation>,
-    /// The numbers of the writes by their ids.
+    /// Maps the operation id of each write to its index in `operations`.
     ops_by_id: BTreeMap<u128, usize>,
     counters: Vec<Vec<Increment>>,
     in_use: [usize; ACTIVE_KEYS],
@@ -88,7 +88,7 @@ pub(crate) struct CounterClients {
     recent_reads: Vec<(usize, i64, Bytes)>,
     /// `tombstone_age`, in nanoseconds.
     tombstone_age: u64,
-    /// The latest time that a node has guessed before it knew the cluster's time, in unix milliseconds.
+    /// The highest time estimate of any node that did not yet know cluster time, in Unix milliseconds.
     guessed_time_ms: u64,
     pub(crate) compactions: u64,
     /// When each node last adopted a configuration.
@@ -145,7 +145,7 @@ impl CounterClients {
                     .filter(|increment| increment.times_applied > 1)
                     .count() as u64,
             ),
-            ("folds", self.compactions),
+            ("counter_compactions", self.compactions),
         ]
     }
 
@@ -168,7 +168,7 @@ impl CounterClients {
         Some((&mut self.counters[counter][k], began))
     }
 
-    /// Records the date that a node would give an increment, if it can only guess the time.
+    /// Records the node's time estimate if it does not know cluster time. It dates increments with that.
     pub(crate) fn record_guessed_time(&mut self, machine: &Node, now: Moment) {
         let view = machine.view();
         if view.time_ms(now).is_none() {
@@ -186,7 +186,7 @@ impl CounterClients {
         }
     }
 
-    /// Records the answer of a coordinator, which may never reach the client.
+    /// Records a coordinator's response, which may never reach the client.
     pub(crate) fn record_response(&mut self, response: &Response) {
         if let Response::Written(reply) = response
             && let Ok(op_id) = reply.op_id[..].try_into()
@@ -269,7 +269,7 @@ impl World {
     }
 
     pub(super) fn client_timeout_ms(&self) -> u32 {
-        u32::try_from(self.options.workload.timeout.as_millis()).expect("budgets are short")
+        u32::try_from(self.options.workload.timeout.as_millis()).expect("timeouts are short")
     }
 
     fn counter_get(&self, is_counter: bool, number: usize) -> Request {
@@ -286,7 +286,7 @@ impl World {
         })
     }
 
-    /// Returns the common part of the next operation's write.
+    /// Returns a write request with only the bucket, key, sort key and timeout set.
     fn counter_write(&self, is_counter: bool, number: usize) -> WriteRequest {
         let (bucket, key, sort) = key_parts(is_counter, number);
         WriteRequest {
@@ -347,7 +347,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Lets a client repeat a write that has failed, and sometimes one that has not.
+    /// Randomly retries a failed write, and sometimes a successful one.
     pub(crate) fn on_counter_outcome(&mut self, op: usize, outcome: &CallOutcome) {
         self.counters
             .callers
@@ -374,7 +374,7 @@ impl World {
         }
     }
 
-    /// Checks a node's answer to an operation on a counter or a set.
+    /// Checks the response to an operation on a counter or a set.
     pub(crate) fn check_counter_response(&mut self, op: usize, response: &Response) -> CheckResult {
         self.counters.record_response(response);
         let has_majority =
@@ -400,7 +400,7 @@ impl World {
             let request = &clients.operations[op].request;
             let renews = matches!(request, Request::Put(put) if put.update == UpdateKind::Renew);
             let is_expected = matches!(error.code.exit_code(), 4 | 5)
-                // `check_op_id_date` has judged this refusal.
+                // `check_op_id_date` has already validated this rejection.
                 || error.limit == Some(Limit::FutureDate)
                 || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
                 || matches!(action, CounterAction::Reset(..)) && error.code == ErrorCode::Conflict;
@@ -408,7 +408,7 @@ impl World {
                 Violation::new(
                     sets::GUARANTEE,
                     now,
-                    format!("{action:?} was answered {error}"),
+                    format!("{action:?} returned {error}"),
                 )
             });
         }
@@ -478,7 +478,7 @@ impl World {
         .check(&clients.counters[number])
     }
 
-    /// Returns the record of a counter, and its owners.
+    /// Returns the record key of a counter, and its owners.
     fn counter_key(&self, counter: usize) -> Option<(RecordKey, Vec<usize>)> {
         let config = self.rings.newest();
         let catalogue =
@@ -498,7 +498,7 @@ impl World {
         Some((key, owners.collect()))
     }
 
-    /// Sometimes cuts a node off from the owners of a counter for long. It still reaches the other nodes.
+    /// Sometimes partitions a node from a counter's owners for 15 seconds. Its other links stay up.
     fn cut_from_owners(&mut self, counter: usize) {
         if self.options.classes.partial_partitions
             && self.counters.rng.chance(2_000)
@@ -513,7 +513,7 @@ impl World {
         }
     }
 
-    /// Damages the record of a counter on one node.
+    /// Corrupts the record of a counter on one node.
     fn corrupt_counter(&mut self, counter: usize) {
         if let Some((key, owners)) = self
             .counter_key(counter)
@@ -533,7 +533,7 @@ impl World {
             let record = process.disk.synced(Table::Objects, &key.store_key());
             let hints = process.disk.hints().into_iter();
             let hints = hints.filter_map(|hint| process.disk.synced(Table::Hints, &hint));
-            // The checksum refuses the hints of other keys.
+            // Hints for other keys fail the checksum, and so are skipped.
             for stored in hints
                 .chain(record)
                 .filter_map(|bytes| format::decode(&key, &bytes).ok())
@@ -546,7 +546,7 @@ impl World {
         epochs.values().map(BTreeSet::len).max().unwrap_or(0)
     }
 
-    /// Returns a counter that has a note, or more shards than owners, on the disk of one of them.
+    /// Describes a counter that some owner stores with duplicate corrections, or more shards than owners.
     fn uncompacted_counter(&self) -> Option<String> {
         (0..self.counters.counters.len()).find_map(|number| {
             let (key, owners) = self.counter_key(number)?;
@@ -560,7 +560,7 @@ impl World {
                     counter.shards.len() > owners.len() || !counter.duplicates.is_empty();
                 is_large.then(|| {
                     format!(
-                        "{} is not folded on n{}: {counter:?}",
+                        "{} is not compacted on n{}: {counter:?}",
                         key_name(number),
                         node + 1
                     )
@@ -569,8 +569,8 @@ impl World {
         })
     }
 
-    /// Returns the simulated time by which a healthy cluster must have folded all increments so far. Their
-    /// age counts from their dates, which are in the future if a node had to guess them from a fast clock.
+    /// Returns the simulated time by which a healthy cluster must have compacted all increments so far.
+    /// Allows for increments that a node with a fast clock has dated in the future.
     #[must_use]
     pub const fn compaction_deadline(&self) -> u64 {
         let ahead_ms = self
@@ -580,8 +580,8 @@ impl World {
         self.now + ahead_ms * (SECOND / 1_000) + self.counters.tombstone_age + 120 * SECOND
     }
 
-    /// After all faults have ended: waits until the counters are folded, if tombstones are collected in this
-    /// run. Then every acknowledged increment must count.
+    /// Checks that every acknowledged increment is counted once the faults have ended. If the run purges
+    /// tombstones, first waits for counter compaction.
     pub(crate) fn read_counters(&mut self) -> CheckResult {
         if !self.options.data.counters {
             return Ok(());
@@ -638,9 +638,9 @@ impl World {
     }
 }
 
-/// True if a read must reflect the writes that two owners have acknowledged: two owners have answered it, or
-/// it is a final read. Only those set `r`. A read that began during the faults may have lost its requests to
-/// the owners, even if it ends afterwards.
+/// Returns whether a read must reflect all writes that two owners acknowledged. This holds if two owners
+/// responded, or for a final read, which is recognized by its explicit `r`. Merely finishing after the faults
+/// is not enough, because the read's earlier requests to the owners may have been lost.
 const fn must_be_current(request: &Request, got: &GetReply) -> bool {
     let is_final = matches!(request, Request::Get(get) if get.r.is_some());
     got.responded - got.fallbacks >= 2 || is_final && got.responded >= 3

@@ -1,5 +1,5 @@
-//! Clients of documents, in all sites. They patch, put, edit what they have read, delete and query. They
-//! repeat writes through other nodes: before the first answer, after a failure, and seconds after a success.
+//! Document clients in all sites. They patch, put, read-modify-write, delete and query. They resend writes
+//! through other nodes: before the first response, after a failure, and seconds after a success.
 
 mod responses;
 
@@ -43,19 +43,19 @@ const WRITES_MAX: usize = 30;
 /// The number of documents in a collection.
 const ITEMS_PER_COLLECTION: usize = 3;
 const ATTEMPTS_MAX: u32 = 4;
-/// The operations take turns among this many clients.
+/// Operations are assigned round-robin to this many clients.
 const CLIENTS: usize = 7;
-/// How many answers the clients keep for their contexts.
+/// The number of recent responses whose contexts later writes may use.
 const RECENT_READS_MAX: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
 enum DocumentAction {
     Get,
-    /// The document's write with this number.
+    /// A write, with its index in the document's history.
     Write(usize),
     /// Reads the document's collection.
     Query,
-    /// Asks the index for this term.
+    /// Queries the index for this term.
     QueryIndex(usize),
 }
 
@@ -64,14 +64,14 @@ struct Operation {
     document: usize,
     action: DocumentAction,
     request: Request,
-    /// The id of a write, until its client gives it back.
+    /// The operation id of a write. `None` once the client will no longer retry it.
     id: Option<ClientOpId>,
     began: u64,
     attempts: u32,
     has_response: bool,
 }
 
-/// An answer on which a write may build.
+/// A response whose document and context a later write may be based on.
 #[derive(Clone, Debug)]
 struct RecentRead {
     document: usize,
@@ -79,7 +79,7 @@ struct RecentRead {
     context: Option<Bytes>,
 }
 
-/// The clients of documents, and what they know.
+/// The document clients, and the history of their operations.
 #[derive(Debug)]
 pub(crate) struct DocumentClients {
     rng: Rng,
@@ -96,9 +96,9 @@ pub(crate) struct DocumentClients {
     all: Vec<DocumentHistory>,
     in_use: Vec<usize>,
     recent_reads: Vec<RecentRead>,
-    /// Once all replicas agree: the first answer for each document.
+    /// The first state read for each document after convergence. `None` until then.
     final_states: Option<BTreeMap<usize, Fields>>,
-    /// How many answers had conflicts.
+    /// The number of responses with field conflicts.
     conflicts: u64,
 }
 
@@ -121,7 +121,7 @@ fn random_patch(rng: &mut Rng, write: usize, depth: usize) -> Value {
     patch
 }
 
-/// Extends a patch, so that it gives the value `write` to each leaf of `read` that it would leave alone.
+/// Extends `patch` to set every leaf of `read` that it does not already change to the value `write`.
 fn overwrite_leaves(patch: &mut Value, read: &Value, write: usize) {
     let (Value::Object(patch), Value::Object(read)) = (patch, read) else {
         return;
@@ -144,7 +144,7 @@ impl DocumentClients {
             is_sorted: options.data.documents_sorted,
             mix: OperationMix::new(options),
             ttl_chance: match options.focus {
-                // The oracle must know when a TTL ends.
+                // The oracle can predict expiry only if cluster time is correct.
                 _ if !options.keeps_true_time() => 0,
                 Some(_) => options.workload.expiring,
                 None => 200_000,
@@ -200,14 +200,14 @@ impl DocumentClients {
         })
     }
 
-    /// Records that a node has applied an operation, which may be a write of a document.
+    /// Records that a node has applied an operation. Ignores operations that are not document writes.
     pub(crate) fn record_applied(&mut self, op_id: u128, now: u64) {
         if let Some(&(document, write)) = self.writes_by_id.get(&op_id) {
             self.all[document].writes[write].applied.push(now);
         }
     }
 
-    /// Returns a document that takes more writes: mostly a busy one, sometimes one that has rested.
+    /// Picks a document below its write limit: usually an active one, sometimes an idle one.
     fn pick_document(&mut self) -> usize {
         let has_space = |document: &DocumentHistory| document.writes.len() < WRITES_MAX;
         let any = self.rng.index(self.all.len());
@@ -227,7 +227,7 @@ impl DocumentClients {
         *self.rng.pick(&self.in_use)
     }
 
-    /// Makes a patch, a put or a delete of `request`.
+    /// Completes `request` as a random patch, put or delete.
     fn random_write(
         &mut self,
         document: usize,
@@ -236,7 +236,7 @@ impl DocumentClients {
         let number = self.all[document].writes.len();
         let mut patch = random_patch(&mut self.rng, number, 0);
         if self.rng.chance(600_000) {
-            // No other patch takes this field, so it shows which answers reflect the write.
+            // This field is unique to the write, so it shows which responses reflect the write.
             patch[format!("w{number}")] = json!(number);
         }
         let recent: Vec<_> = self
@@ -258,7 +258,7 @@ impl DocumentClients {
             ..DocumentWrite::default()
         };
         if kind < 2 {
-            // Only a document that rests is collected.
+            // Sometimes retire the document, because GC only purges tombstones of idle keys.
             if self.rng.chance(500_000) {
                 self.in_use.retain(|used| *used != document);
             }
@@ -270,7 +270,7 @@ impl DocumentClients {
         }
         let mut value = read.map_or(Value::Null, |read| read.view.fields.json.clone());
         if kind < 11 && self.all[document].ttl.is_some() {
-            // After an expiry, a put writes its unchanged fields too. Each value must still name its write.
+            // After expiry, a put rewrites unchanged fields too. Each value must still identify its write.
             overwrite_leaves(&mut patch, &value, number);
         }
         merge_patch(&mut value, &patch);
@@ -442,7 +442,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Lets a client repeat a write that has failed, and sometimes one that has not.
+    /// Randomly retries a failed write, and sometimes a successful one.
     pub(crate) fn on_document_outcome(&mut self, op: usize, outcome: &CallOutcome) {
         let DocumentClients {
             rng,
@@ -469,7 +469,7 @@ impl World {
         }
     }
 
-    /// Records that a node has collected the tombstone of a record, which may be a document.
+    /// Records that a node has purged a tombstone. Ignores records that are not documents.
     pub(crate) fn record_document_purge(&mut self, key: &RecordKey) {
         let (key, sort) = key.parts();
         if let Some(document) = self.documents.find_by_key(&key, &sort) {
@@ -477,7 +477,7 @@ impl World {
         }
     }
 
-    /// Damages the record of a document, always on the same owner.
+    /// Corrupts one copy of a document. In a fixed ring, it is always the same owner's copy.
     fn corrupt_document(&mut self, document: usize) {
         let Name { key, sort } = self.documents.name(document);
         let token = Token::of(TOKEN_SEED, DOCUMENT_BUCKET, &key);

@@ -4,8 +4,8 @@
 //! waits until just before or after an expiry. It moves on to a new key when the state of the old one can no
 //! longer be known, as after an unknown outcome. Other workloads cover retries and garbage collection.
 //!
-//! Some clients take *leases*: they put a value, write once more shortly before it expires, and move on. So
-//! every fault falls between two writes of some keys, and no later write hides a wrong merge.
+//! Some clients take *leases*: they put a value, write once more shortly before it expires, and abandon the
+//! key. Every fault thus falls between two writes of some key, and no later write masks an incorrect merge.
 
 use std::collections::BTreeMap;
 
@@ -42,15 +42,15 @@ const MODES: [Mode; 8] = [
     Mode::Counter,
     Mode::Strong,
 ];
-/// The ttls of writes. All but the first outlast a race, and the last outlasts a run.
+/// The TTLs of writes; 0 means none. The first is too short for racing writes, and the last exceeds any run.
 const TTLS_MS: [u64; 6] = [200, 0, 5_000, 5_000, 9_000, 3_600_000];
-/// The ttl with which a lease begins, and those with which it is renewed.
+/// The initial TTL of a lease. Renewals use one of `RENEWAL_TTLS_MS`.
 const LEASE_MS: u64 = 5_000;
 const RENEWAL_TTLS_MS: [u64; 3] = [0, 9_000, 3_600_000];
 const MS: u64 = 1_000_000;
-/// A client moves on after this many reads of a key, so that the key rests until the end of the run.
+/// A client abandons a key after this many reads, leaving it idle until the end of the run.
 const READS_MAX: usize = 10;
-/// A client sends no request this shortly before an expiry is in doubt.
+/// Clients send no request within this time before a value's earliest possible expiry.
 const MARGIN_MS: u64 = 300;
 const WAIT_MAX_MS: u64 = 7_000;
 const TIMEOUT_MAX_MS: u32 = 2_000;
@@ -58,7 +58,7 @@ const TIMEOUT_MAX_MS: u32 = 2_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteOutcome {
     Applied,
-    /// The key's state did not admit the write.
+    /// The write failed with `conflict` or `not_found`.
     Rejected,
     /// The write was not applied for another reason.
     Failed,
@@ -76,15 +76,15 @@ struct ExpiringKey {
     model: KeyModel,
     is_lease: bool,
     reads: Vec<Option<ModelRead>>,
-    /// True if the latest read has followed all writes.
+    /// Whether the key has been read since its last write.
     is_verified: bool,
-    /// False once the model may differ from the key.
+    /// False once the model may differ from the key's real state, as after an unknown outcome.
     is_model_exact: bool,
-    /// When the open requests were sent, in unix milliseconds.
+    /// When the pending requests were sent, in Unix milliseconds.
     began_ms: u64,
-    /// The open write, after the renewal that races with it if there is one.
+    /// The pending write, preceded by the renewal that races with it, if any.
     pending: Vec<PendingWrite>,
-    /// The ids of the open writes, in the order in which nodes have applied them.
+    /// The operation ids of the pending writes, in the order in which nodes applied them.
     applied_ids: Vec<u128>,
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct ExpiryClients {
     rng: Rng,
     callers: ClientHabits,
     keys: Vec<ExpiringKey>,
-    /// For the serial number of each open request: its key, and for a write its index in `pending`.
+    /// Maps each pending request's serial number to its key and, for a write, its index in `pending`.
     in_flight: BTreeMap<u64, (usize, Option<usize>)>,
     /// The key of each write that is not strong, by operation id.
     keys_by_op_id: BTreeMap<u128, usize>,
@@ -283,7 +283,7 @@ impl ExpiryClients {
         }
     }
 
-    /// Records that a node has collected a tombstone, which ends the history of its key.
+    /// Records a tombstone purge. It erases the key's history, so the model no longer applies.
     pub(crate) fn record_purge(&mut self, record: &RecordKey) {
         let name = str::from_utf8(&record.key).unwrap_or_default();
         if let Some(Ok(number)) = name.strip_prefix(PREFIX).map(str::parse::<usize>) {
@@ -323,7 +323,7 @@ impl World {
         });
     }
 
-    /// Lets the client of a key take its next step.
+    /// Runs the next step of a key's client: a wait, a read, a write or a switch to a new key.
     pub(crate) fn step_expiring_key(&mut self, number: usize) {
         if !self.faults_on {
             return;

@@ -1,5 +1,5 @@
-//! Consumers of feeds. They keep the rules for consumers, crash, stay away and divide their work. Like the
-//! libraries, each stays with one node until that fails.
+//! Feed consumers, which follow the documented protocol but also crash, pause and split their token range.
+//! Like the client libraries, each uses one node until it fails.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -23,7 +23,7 @@ use crate::{
 
 const SECOND: u64 = 1_000_000_000;
 
-/// A row of a consumer's copy.
+/// One key or item in a consumer's mirror of the bucket.
 #[derive(Clone, Debug)]
 pub(crate) struct MirrorRow {
     pub(crate) versions: Vec<Version>,
@@ -36,13 +36,13 @@ pub(crate) struct Consumer {
     pub(crate) request: FeedRequest,
     pub(crate) rows: BTreeMap<Name, MirrorRow>,
     saved_cursor: Bytes,
-    /// When the last snapshot began: the count of retired directories, and of the feed's starts.
+    /// The numbers of retired data directories and of feed starts when the last snapshot began.
     pub(crate) snapshot_baseline: (u64, u32),
-    /// The simulated time at which that snapshot began.
+    /// The simulated time at which the last snapshot began.
     pub(crate) snapshot_at: u64,
-    /// True if a node has missed the first page of that snapshot, or was still receiving its records then.
+    /// Whether a node was unresponsive, or a transfer was running, when the last snapshot began.
     pub(crate) missed_log_head: bool,
-    /// True if the last page was current.
+    /// Whether the last page reported that the consumer had caught up.
     is_current: bool,
     is_polling: bool,
     /// The node in use. `None` after a failure or a crash.
@@ -50,7 +50,7 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    /// True if the consumer follows this key.
+    /// Returns whether the key is in this consumer's part of the feed.
     pub(crate) fn follows(&self, key: &[u8]) -> bool {
         let token = Token::of(TOKEN_SEED, &self.request.bucket, key).get();
         self.request
@@ -88,7 +88,7 @@ impl Consumer {
     }
 }
 
-/// The request for one page: whose it is, and what a majority read of each key had to see when it was sent.
+/// A pending feed request: its consumer, and the writes that a majority read of each key had to see by then.
 #[derive(Debug)]
 pub struct FeedPoll {
     pub(crate) consumer: usize,
@@ -144,7 +144,7 @@ impl Consumers {
 }
 
 impl World {
-    /// Starts the consumers, some of them when the buckets have data.
+    /// Schedules the consumers. Some start late, so that their initial snapshot is not empty.
     pub(crate) fn plan_consumers(&mut self) {
         for number in 0..self.consumers.all.len() {
             let start = *self.consumers.rng.pick(&[1, 3 * SECOND, 10 * SECOND]);
@@ -152,8 +152,8 @@ impl World {
         }
     }
 
-    /// Lets a consumer ask for its next page. Sometimes it crashes or divides its work first, a client waits
-    /// for a key, or an operator turns the feed off or on.
+    /// Requests a consumer's next page. Before that, it sometimes crashes or splits the consumer, sends a
+    /// long poll for a key, or turns the feed off or on.
     pub(crate) fn step_consumer(&mut self, number: usize) {
         if !self.faults_on {
             return;
@@ -287,9 +287,9 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Lets a consumer apply a page, and perhaps save its cursor.
+    /// Applies a page to the consumer's mirror, and sometimes saves the cursor.
     pub(crate) fn on_feed_outcome(&mut self, poll: &FeedPoll, outcome: &CallOutcome) {
-        // A feed is current in its own site.
+        // A feed's `current` flag only covers writes acknowledged in the consumer's site.
         let site = self.options.sites.client_sites.first();
         self.read_oracle.current_sites = site.map_or(u8::MAX, |site| 1 << site);
         let Consumers { rng, all, counts } = &mut self.consumers;
@@ -333,8 +333,7 @@ impl World {
         }
     }
 
-    /// After all faults have ended: each consumer catches up, and must then have exactly its part of the
-    /// bucket.
+    /// Checks that after the faults, each consumer catches up and mirrors exactly its part of the bucket.
     pub(crate) fn check_final_mirrors(&mut self) -> CheckResult {
         for number in 0..self.consumers.all.len() {
             let limit = self.now + 200 * SECOND;

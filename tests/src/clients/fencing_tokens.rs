@@ -1,5 +1,5 @@
-//! Clients of the buckets whose history breaks. Those are dropped and created again, or have so few replicas
-//! that one lost disk, node or site takes a majority. `oracle::fencing_tokens` checks the answers.
+//! Clients of buckets that lose their history, either by being dropped and recreated, or by losing a majority
+//! of their few replicas with one disk, node or site. `oracle::fencing_tokens` checks the responses.
 
 use quorate_wire::{GetRequest, Request, WriteRequest};
 
@@ -21,7 +21,7 @@ const TIMEOUT_MS: u32 = 1_000;
 #[derive(Clone, Copy, Debug)]
 enum TokenAction {
     Put,
-    /// A put on the condition of any version that the key ever had.
+    /// A conditional put that expects a random version from the key's history.
     PutIfOldVersion,
     /// A put with the context of the first write, which may belong to a dropped bucket.
     PutWithContext,
@@ -29,7 +29,7 @@ enum TokenAction {
     Get,
 }
 
-/// Puts, deletes and reads a few keys, and presents versions that it has saved.
+/// Puts, deletes and reads a few keys, and reuses old versions in conditional writes.
 #[derive(Debug)]
 pub(crate) struct TokenClients {
     rng: Rng,
@@ -75,7 +75,7 @@ impl World {
         self.send_token_request(bucket, key, action);
     }
 
-    /// Writes each key once more, because a lost site may be given up only after the faults have ended.
+    /// Writes each key once more, because a lost site may be removed only after the faults have ended.
     pub(crate) fn write_final_tokens(&mut self) {
         if !self.tokens.is_on {
             return;

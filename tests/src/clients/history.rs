@@ -1,10 +1,9 @@
-//! The history of a run: what clients asked for, and what they may conclude from the answers. All
-//! oracles use it.
+//! The history of a run: the clients' writes and their known outcomes. All oracles use it.
 //!
-//! Operations are numbered, and each version can be traced to its operation by its id.
-//! Each write remembers which writes its author had *seen* through its context.
-//! Following that relation back from the live versions shows which writes were rightly replaced. From
-//! the nodes, the history takes only their answers and their reports of minted dots.
+//! Operations are numbered, and each version can be traced to its operation by its id. Each write records
+//! which writes its client had *seen* through its context. Following that relation back from the live
+//! versions shows which writes were legitimately replaced. The only inputs from the nodes are their responses
+//! and the dots that they report having allocated.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +25,7 @@ use crate::{
 pub struct OpIndex(pub u32);
 
 impl OpIndex {
-    /// The content type of this write's value. Every third has one.
+    /// Returns the content type of this write's value. Every third write has one.
     #[must_use]
     pub fn content_type(self) -> Option<quorate_wire::ContentType> {
         let text = self
@@ -62,9 +61,9 @@ pub struct ReadContext {
 /// The outcome of a write, as far as an observer can know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpStatus {
-    /// No attempt has been answered, or one was answered with `unknown_outcome`.
+    /// No attempt has received a response, or one returned `unknown_outcome`.
     Unknown,
-    /// Every attempt so far was refused, and certainly had no effect.
+    /// Every attempt so far was rejected and definitely had no effect.
     NotApplied,
     /// A node has acknowledged the write.
     Acknowledged {
@@ -87,11 +86,11 @@ pub enum IdReuse {
 
 /// A put or delete.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "a write is so in many ways")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Op {
     /// The index of the written key among the keys of the run.
     pub key: u32,
-    /// The operation id, from the first attempt on.
+    /// The operation id, assigned at the first attempt.
     pub id: Option<ClientOpId>,
     /// True for a delete.
     pub delete: bool,
@@ -114,41 +113,41 @@ pub struct Op {
     /// For a conditional write: the earlier writes that its precondition check has to see. These were
     /// acknowledged, or returned by a quorum read, before this write was first sent.
     pub frontier: Vec<VisibleWrite>,
-    /// A forged context, issued by no node for this key. Nodes must refuse a write that carries one.
+    /// A forged context, issued by no node for this key. Nodes must reject a write that carries one.
     pub forged_context: Option<Bytes>,
     /// When the client first sent the write, in simulated nanoseconds.
     pub started: u64,
     /// How many operation ids the key had received when this write got its first dot. A record remembers only
     /// its latest ids, so oracles use this to tell whether this write's id may be forgotten.
     pub ids_before: usize,
-    /// Only where most clocks may be wrong: the cluster's time at the first dot, in Unix milliseconds.
+    /// Cluster time at the write's first dot, in Unix milliseconds. Set only if most clocks may be wrong.
     pub cluster_ms: Option<u64>,
     /// True if one of the key's replicas acknowledged the write with a strict quorum, before the client
     /// retried.
     pub acked_first_try: bool,
     /// True if the first acknowledgement counted hints, because fewer than `w` replicas had the write.
     pub acked_with_hints: bool,
-    /// The sites of the nodes that its acknowledgements have counted, as bits.
+    /// A bitmask of the sites whose nodes counted towards this write's acknowledgements.
     pub acked_sites: u8,
     /// The bit of a lost site, if no other site had the write when that site died. Zero otherwise.
     pub lost_site: u8,
     /// How often the client has sent this write, including retries.
     pub attempts: u32,
-    /// The number of attempts that were refused and certainly had no effect.
+    /// The number of attempts that were rejected and definitely had no effect.
     pub rejections: u32,
-    /// Whether the write is acknowledged, refused or still unknown.
+    /// Whether the write is acknowledged, rejected or still unknown.
     pub outcome: OpStatus,
     /// Whether a client used this write's operation id for another write.
     pub reuse: IdReuse,
     /// The dots (unique version ids) that nodes created for this write. Retries can cause more than one.
     pub dots: Vec<Dot>,
-    /// If the value has a ttl: the earliest and the latest time at which it may expire.
+    /// If the value has a TTL: the earliest and the latest time at which it may expire.
     pub expires: Option<(u64, u64)>,
     /// In a last-write-wins bucket: the timestamps of this write's versions.
     pub timestamps: Vec<HlcTimestamp>,
     /// True once an acknowledged write is known to have replaced this one.
     pub superseded: bool,
-    /// The time and the `w` of the first acknowledged write that replaced this one.
+    /// The time, `w` and site bitmask of the first acknowledged write that replaced this one.
     pub replaced: Option<(u64, u8, u8)>,
     /// The number of the last call of [`History::visit_ancestors`] that visited this write, so that each call
     /// visits it only once.
@@ -156,7 +155,7 @@ pub struct Op {
 }
 
 impl Op {
-    /// Returns whether this write is a delete or has a ttl. A read may omit such a version even though no
+    /// Returns whether this write is a delete or has a TTL. A read may omit such a version even though no
     /// later write has replaced it.
     #[must_use]
     pub const fn may_vanish(&self) -> bool {
@@ -189,14 +188,14 @@ pub struct History {
     /// Indexed by key: when the key's tombstone was last garbage-collected. Replicas forgot the key's
     /// operation ids then, although retries of these operations may still be in flight.
     pub purged_at: Vec<u64>,
-    /// Only where most clocks may be wrong: the latest cluster time at any dot, in Unix milliseconds. Ids age
-    /// by that time, which then jumps.
+    /// The highest cluster time at any dot allocation, in Unix milliseconds. Tracked only if most clocks may
+    /// be wrong, because jumps in cluster time then expire operation ids early.
     pub cluster_ms: u64,
     /// Garbage-collected deletes and expired values.
     pub purged_ops: BTreeSet<OpIndex>,
     /// The operations by their ids.
     pub ops_by_id: BTreeMap<u128, OpIndex>,
-    /// If set, values are JSON with terms of this kind.
+    /// If set, values are JSON documents with index terms of this kind.
     pub term_kind: Option<TermKind>,
     traversal: u32,
 }
@@ -217,7 +216,7 @@ impl History {
     ///
     /// # Panics
     ///
-    /// If a run has more than four thousand million operations.
+    /// If a run has more than `u32::MAX` operations.
     pub fn push(&mut self, mut op: Op) -> OpIndex {
         let index = u32::try_from(self.ops.len()).expect("a run has fewer operations");
         let index = OpIndex(index);
@@ -234,7 +233,7 @@ impl History {
         index
     }
 
-    /// Returns the terms of the value that an operation writes. Some values are no JSON, and have none.
+    /// Returns the index terms of the value that an operation writes. Values that are not JSON have none.
     #[must_use]
     pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
         let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
@@ -339,7 +338,7 @@ impl History {
         })
     }
 
-    /// Returns a hash of the dots of every write, of when it was acknowledged, and of what its author
+    /// Returns a hash of the dots of every write, of when it was acknowledged, and of what its client
     /// had seen.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
@@ -352,7 +351,7 @@ impl History {
         hash
     }
 
-    /// Returns whether the latest call of `ancestors` visited this operation or started from it.
+    /// Returns whether the latest call of `visit_ancestors` visited this operation or started from it.
     #[must_use]
     pub fn was_visited(&self, index: OpIndex) -> bool {
         self.op(index).last_traversal == self.traversal

@@ -1,5 +1,4 @@
-//! What all simulated clients have in common with real ones: how they name their writes, what their clocks
-//! show, and which node they ask.
+//! Behaviour that all simulated clients share with real ones: operation ids, clock skew and node affinity.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +10,22 @@ use crate::{
     world::{clock::unix_ms, rng::Rng},
 };
 
-/// The errors of clients' clocks, in milliseconds: on both sides of each limit that nodes have.
+/// Client clock offsets, in milliseconds, chosen to fall on both sides of each limit that nodes enforce.
 const CLOCK_ERRORS_MS: [i64; 10] = [
     -7_200_000, -600_000, -30_000, -5_000, 0, 1_500, 18_000, 25_000, 600_000, 7_200_000,
 ];
 
-/// The id of a write, and how it was made.
+/// The operation id of a write, and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientOpId {
     /// The operation id.
     pub id: u128,
-    /// True if an application has chosen the id, and sends it over HTTP. Otherwise a library has made it.
+    /// True if an HTTP application chose the id, false if a client library generated it.
     pub is_app_chosen: bool,
 }
 
 impl ClientOpId {
-    /// Returns the id that a library takes when a node has refused this one for its date.
+    /// Returns the undated id with which a library retries, if the response rejects this id as future-dated.
     #[must_use]
     pub fn without_rejected_date(self, response: &Response) -> Option<Self> {
         let is_early =
@@ -35,7 +34,7 @@ impl ClientOpId {
         (is_early && !self.is_app_chosen).then_some(Self { id, ..self })
     }
 
-    /// Puts the id into an attempt. `is_resent` is true if an earlier attempt may have been applied.
+    /// Sets a request's id and retry flags. `is_resent` means that an earlier attempt may have been applied.
     pub fn apply_to(self, write: &mut WriteRequest, is_resent: bool) {
         write.op_id = Bytes::copy_from_slice(&self.id.to_be_bytes());
         write.retry = is_resent || self.is_app_chosen;
@@ -43,8 +42,8 @@ impl ClientOpId {
     }
 }
 
-/// The habits of a group of clients. Every third client chooses its own ids, and every second stays with
-/// one node until that fails. Client 0, which scenarios use, does neither.
+/// Chooses operation ids and nodes for a group of clients. Every third client generates its own ids, and
+/// every second sticks to one node until it fails. Client 0, which scenarios use, does neither.
 #[derive(Debug)]
 pub struct ClientHabits {
     rng: Rng,
@@ -52,19 +51,19 @@ pub struct ClientHabits {
     uses_dated_ids: bool,
     /// How far the libraries' estimate of cluster time is behind, in milliseconds.
     lag_ms: u64,
-    /// The node that a client stays with.
+    /// The current node of each client that has node affinity.
     sticky_nodes: BTreeMap<usize, usize>,
 }
 
 impl ClientHabits {
-    /// Returns clients that draw from the random `stream`.
+    /// Creates the clients, using the random number stream `stream`.
     #[must_use]
     pub fn new(options: &Options, stream: u64) -> Self {
         Self {
             rng: Rng::new(options.seed, stream),
             writers: WriterPool::default(),
             uses_dated_ids: options.dated_ids,
-            // A write can then be dated before the version that it replaces.
+            // With a lag, a write can be dated before the version that it replaces.
             lag_ms: if options.lww && options.focus.is_some() {
                 100
             } else {
@@ -74,7 +73,7 @@ impl ClientHabits {
         }
     }
 
-    /// Names a write that begins at `now`. The cluster's time is `shift_ms` ahead of the true one.
+    /// Allocates the id of a write that begins at `now`. Cluster time is `shift_ms` ahead of true time.
     pub fn begin_write(&mut self, client: usize, now: u64, shift_ms: i64) -> ClientOpId {
         let time_ms = unix_ms(now).saturating_add_signed(shift_ms);
         let is_app_chosen = client % 3 == 2;
@@ -102,7 +101,7 @@ impl ClientHabits {
         }
     }
 
-    /// Returns the node that a client asks: its usual one, or else `any`.
+    /// Returns the client's current node if it has node affinity, and otherwise `any`.
     pub fn choose_node(&mut self, client: usize, any: usize) -> usize {
         if client.is_multiple_of(2) {
             return any;
@@ -110,7 +109,7 @@ impl ClientHabits {
         *self.sticky_nodes.entry(client).or_insert(any)
     }
 
-    /// Lets a client leave its node if that has given no answer, or could not serve the request.
+    /// Resets a client's node affinity if the node did not respond or could not serve the request.
     pub fn on_response(&mut self, client: usize, response: Option<&Response>) {
         let has_failed = |response: &Response| {
             let Response::Error(error) = response else {

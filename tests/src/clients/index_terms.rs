@@ -1,4 +1,4 @@
-//! The terms that simulated clients put into their values, and what an index must make of them.
+//! The index terms that simulated clients write, and a model of how an index must treat them.
 
 use bytes::Bytes;
 use quorate_wire::{QueryRange, TermKind};
@@ -15,7 +15,7 @@ const NUMBERS: [&str; 7] = [
     "89490200001234567892",
     "1e20",
 ];
-/// An element that no index holds.
+/// An array element that neither a text index nor a number index accepts.
 const UNINDEXABLE: &str = "true";
 
 /// Returns all terms of a kind, in ascending order.
@@ -26,7 +26,7 @@ pub(crate) const fn all(kind: TermKind) -> &'static [&'static str] {
     }
 }
 
-/// Returns the value of the operation with this number. Every eighth also has a misfit among its terms.
+/// Returns the JSON value that operation `op` writes. Every eighth also contains an unindexable element.
 pub(crate) fn json(kind: TermKind, op: u32, terms: &[&str]) -> String {
     let written = terms.iter().map(|term| match kind {
         TermKind::Text => format!("\"{}\"", term.replace('\0', "\\u0000")),
@@ -37,13 +37,13 @@ pub(crate) fn json(kind: TermKind, op: u32, terms: &[&str]) -> String {
     format!(r#"{{"op":{op},"terms":[{}]}}"#, elements.join(","))
 }
 
-/// True if an index must count a value as skipped: it is no JSON, or has a misfit.
+/// Returns whether an index must count a value as skipped: it is not JSON, or has an unindexable element.
 pub(crate) fn is_skipped(value: &[u8]) -> bool {
     !value.starts_with(br#"{"op":"#) || String::from_utf8_lossy(value).contains(UNINDEXABLE)
 }
 
-/// True if a term meets all conditions of a range. Terms are compared by their places in [`all`], so that
-/// the product's encoding does not judge itself.
+/// Returns whether a term is within a query range. Terms are compared by their position in [`all`], so that
+/// the check is independent of the encoding under test.
 pub(crate) fn is_in_range(kind: TermKind, range: &QueryRange, term: &str) -> bool {
     let rank = |term: &[u8]| all(kind).iter().position(|known| known.as_bytes() == term);
     let order = |bound: &Bytes| rank(term.as_bytes()).cmp(&rank(bound));

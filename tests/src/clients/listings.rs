@@ -18,7 +18,7 @@ use crate::{
 const TIMEOUT_MS: u32 = 1_000;
 
 impl World {
-    /// Asks some node for the first page of keys, and schedules the next listing.
+    /// Requests the first page of keys from a random node, and schedules the next listing.
     pub(crate) fn step_listings(&mut self) {
         let Some(interval) = self.options.listing_interval.filter(|_| self.faults_on) else {
             return;
@@ -47,7 +47,7 @@ impl World {
     }
 
     /// Checks that a page of a key listing omits no key that lies within the page's range and must have a
-    /// value. Listed values are checked as the answer to a get.
+    /// value. Listed values are checked as the response to a get.
     pub(crate) fn check_listing_page(
         &mut self,
         request: &Request,

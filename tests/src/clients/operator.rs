@@ -1,8 +1,8 @@
 //! An operator who changes the ring during a run.
 //!
-//! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each request
-//! goes to a random node, which may be down. The operator removes a node as dead only if it is dead for
-//! good (see `node_loss` and `site_loss`).
+//! The operator stages a change, requests the plan, and commits or sometimes aborts it. Each request goes to
+//! a random node, which may be down. Only permanently dead nodes are removed as dead (see `node_loss` and
+//! `site_loss`).
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,7 @@ use crate::options::{
 };
 use crate::{options::Options, world::rng::Rng};
 
-/// The operator keeps at least this many members, one for each replica, unless the ring was founded
-/// with fewer.
+/// The operator keeps at least this many members, one per replica, unless the initial ring had fewer.
 const MEMBERS_MIN: usize = 3;
 /// The timeout of the simulated operator's ring requests, in milliseconds.
 const TIMEOUT_MS: u32 = 3_000;
@@ -144,7 +143,7 @@ impl Operator {
         Some(RingRequest::Stage(change).with_timeout(TIMEOUT_MS))
     }
 
-    /// Returns any number of replicas in each site for the bucket with uneven quorums.
+    /// Returns a change that gives the quorum-overlap bucket a random number of replicas in each site.
     fn resize_overlap(&mut self, config: &ClusterConfig) -> StagedChange {
         let count = |site| {
             let nodes = config.ring.members_in(site).count().min(5) as u64;
@@ -177,7 +176,7 @@ impl Operator {
                 target,
             };
         }
-        // A strong key keeps three owners, so that it outlives the loss of a disk.
+        // The strong placement needs only three owners in total to survive a disk loss, not three per site.
         let least = if name == STRONG_PLACEMENT {
             1
         } else {
@@ -222,9 +221,9 @@ impl Operator {
         request.with_timeout(TIMEOUT_MS)
     }
 
-    /// Returns the first request towards giving up a lost site. Its answer lists what is staged.
+    /// Returns the first request for removing a lost site. Its response lists the staged changes.
     pub fn list_staged_request(&mut self) -> Request {
-        // As in `next_removal_request`, earlier changes may be in the way.
+        // As in `next_removal_request`, previously staged changes may block the removal.
         let request = if self.rng.chance(200_000) {
             RingRequest::Unstage
         } else {
@@ -233,8 +232,8 @@ impl Operator {
         request.with_timeout(TIMEOUT_MS)
     }
 
-    /// Returns the next request after this answer, if the operator wants to commit all `steps` together. Each
-    /// step comes with the text by which nodes list it.
+    /// Returns the next request needed to stage all `steps` and commit them together. Each step is paired
+    /// with its description in the list of staged changes.
     pub fn next_staging_request(
         &mut self,
         steps: &[(String, StagedChange)],
@@ -253,7 +252,7 @@ impl Operator {
         }
     }
 
-    /// True if a staged change is the leave of a node in this site.
+    /// Returns whether a staged change makes a node of this site leave the ring.
     fn is_leave_in_site(&self, change: &str, site: &str) -> bool {
         let node = self
             .names
@@ -262,7 +261,7 @@ impl Operator {
         node.is_some_and(|node| SITES[self.sites.site(node)] == site)
     }
 
-    /// Returns the operator's next request after this answer, if any.
+    /// Returns the operator's next request after this response, if any.
     pub fn follow_up(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
             // Cancel a plan that would leave the ring with one member, because that ring would not survive
@@ -283,7 +282,7 @@ impl Operator {
             let shrinks = |site| leaves(site) > 0 && in_site(site) < MEMBERS_MIN + leaves(site);
             let is_short = plan.under_replicated;
             let is_too_small = match &plan.staged[..] {
-                // A dead node must go, even if its site then has fewer nodes than replicas.
+                // A dead node must be removed, even if its site then has fewer nodes than replicas.
                 [only] if self.sites.loses_one_node && only.starts_with("remove") => false,
                 _ if self.sites.loses_one_node && leaves(SITES[0]) > 0 => true,
                 _ => self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks)),
@@ -301,8 +300,7 @@ impl Operator {
         };
         let removes_node = status.staged.iter().any(|it| it.starts_with("remove"));
         let wants = removes_node || (status.state == Phase::Stable && !status.staged.is_empty());
-        // The operator does not always ask for the plan at once, so that one plan may hold several
-        // changes.
+        // Sometimes postpone the plan, so that it accumulates several changes.
         (wants && self.rng.chance(700_000)).then(|| RingRequest::Plan.with_timeout(TIMEOUT_MS))
     }
 }

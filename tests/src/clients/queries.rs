@@ -1,4 +1,4 @@
-//! Clients that read ranges of collections and of an index, page by page, and the operator of that index.
+//! Clients that run paginated range queries on collections and an index, and create and drop that index.
 
 use std::{collections::BTreeSet, rc::Rc};
 
@@ -32,17 +32,17 @@ pub struct QueryClients {
     rng: Rng,
     /// The last page that a client has received.
     last_page: Option<QueryReply>,
-    /// Pages that nodes have answered.
+    /// The number of pages that nodes have returned.
     pub pages: u64,
-    /// Items in these pages.
+    /// The total number of items in the returned pages.
     pub items: u64,
-    /// The range reads that were for queries, by coordinator and id.
+    /// The range reads sent on behalf of queries, as (coordinator, RPC id).
     pub(crate) range_reads: BTreeSet<(usize, RpcId)>,
     /// Rows that owners have sent for queries.
     pub rows: usize,
-    /// Keys that replicas have listed to each other in comparisons.
+    /// The number of keys that replicas have listed to each other during anti-entropy.
     pub leaf_keys: usize,
-    /// Requests for the sums of chunks.
+    /// The number of anti-entropy requests for subrange hashes.
     pub leaf_walks: u64,
 }
 
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// Asks for a page. With one that the client has `seen`, waits until the page differs.
+    /// Requests a page. If `seen` is given, long-polls until the page differs from it.
     fn send_query(&mut self, request: QueryRequest, seen: Option<&QueryReply>) {
         let keys = (0..).take(self.options.workload.keys);
         let r = request.r.unwrap_or(R_DEFAULT);
@@ -198,7 +198,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Lets a client that has received a page ask some node for the next one, wait for a change, or stop.
+    /// After receiving a page, randomly requests the next one, long-polls for a change, or stops.
     pub(crate) fn on_query_outcome(&mut self, query: &SentQuery, outcome: &CallOutcome) {
         let CallOutcome::Response(response, _) = outcome else {
             return;
@@ -247,7 +247,7 @@ impl World {
             }
             self.run_until(self.now + SECOND / 2);
             let mut surplus = self.surplus_entries();
-            // Queries ask only their own site.
+            // Queries only remove stale entries in their own site.
             surplus.retain(|(node, _)| self.serves_queries(*node));
             idle = if surplus.len() < fewest { 0 } else { idle + 1 };
             fewest = surplus.len();

@@ -1,7 +1,7 @@
-//! A client of a strict bucket with R + W = N + 1, whose n the operator changes: P3 must keep holding.
+//! Checks P3 for a strict bucket with R + W = N + 1 while the operator changes N.
 //!
-//! The other oracles reckon with majorities of three replicas. This client writes each key once, so its
-//! oracle needs no numbers: a read finds every key whose write was acknowledged before.
+//! The other oracles assume majorities of three replicas. This client writes each key once, so its check is
+//! independent of quorum sizes: a read must find every key whose write was already acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ impl OverlapClient {
 }
 
 impl World {
-    /// Writes a new key. More follow by themselves until the faults end.
+    /// Writes a new key and schedules the next write, until fault injection ends.
     pub fn probe_overlap(&mut self) {
         if !self.faults_on || self.options.sites.overlap_quorums.is_none() {
             return;

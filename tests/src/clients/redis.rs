@@ -1,5 +1,4 @@
-//! Clients of strong keys that speak the Redis protocol. Their commands wait in the queues that every
-//! node keeps, as in the server.
+//! Redis-protocol clients of strong keys. As in the server, each node queues their commands per key.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +22,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// How long a client waits for the answer to a command, in nanoseconds.
+/// How long a client waits for the response to a command, in nanoseconds.
 const WAIT_MAX: u64 = 6_000_000_000;
 
 /// The per-key queues of Redis commands on all nodes.
@@ -82,7 +81,7 @@ fn command_args(action: &RegisterOp) -> Argv {
     let key = Bytes::new();
     match action {
         RegisterOp::Get => vec![text("get"), key],
-        RegisterOp::Renew | RegisterOp::Patch(..) => unreachable!("`expressible` has replaced it"),
+        RegisterOp::Renew | RegisterOp::Patch(..) => unreachable!("`restrict_to_redis` has replaced it"),
         RegisterOp::DeleteIfPresent | RegisterOp::Set(None, _) => vec![text("del"), key],
         RegisterOp::Set(Some(value), Precondition::Absent) => {
             vec![text("set"), key, value.clone(), text("nx")]

@@ -42,7 +42,7 @@ const TIMEOUT_MAX_MS: u32 = 1_000;
 /// No restored value expires during a run.
 const TTL_MS: u64 = 36_000_000;
 
-/// What a backup holds for one key.
+/// The backed-up state of one key.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct KeyBackup {
     /// Each value with its expiry time, in ascending order.
@@ -94,7 +94,7 @@ impl KeyBackup {
         backup
     }
 
-    /// Turns `write` into the restore of these contents.
+    /// Turns `write` into a request that restores this backup.
     fn restore(&self, write: WriteRequest, began_ms: u64) -> Request {
         let siblings = self.values[1..]
             .iter()

@@ -1,7 +1,7 @@
-//! Decides when clients send the contexts that they have seen, and when they cancel requests.
+//! Cancels requests, and checks reads that carry session contexts.
 //!
-//! A cancelled request is answered and checked like any other: the outcome that the node reports must
-//! be true.
+//! A cancelled request still gets a response, which is checked like any other: the reported outcome must be
+//! accurate.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ impl World {
         same.map(|(id, _)| RequestId(*id)).collect()
     }
 
-    /// Checks that the answer to a get is not older than the causal contexts that the reader sent.
+    /// Checks that the response to a get is not older than the causal contexts that the reader sent.
     pub(crate) fn check_session_read(&self, attempt: &Attempt, reply: &GetReply) -> CheckResult {
         let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
             return Ok(());
@@ -62,10 +62,10 @@ impl World {
         let mut seen = VersionVector::new();
         for sealed in &get.session_contexts {
             // Decoding cannot fail: readers only send causal contexts that a node gave them.
-            seen.join(&open(sealed).expect("a context that a node gave out"));
+            seen.join(&open(sealed).expect("a context that a node issued"));
         }
         let shown = reply.context.as_ref().and_then(|sealed| open(sealed).ok());
-        // While a ring grows, reads ask the old ring, which may have fewer than n members.
+        // While a ring grows, reads use the old ring, which may have fewer than N members.
         let newest = self.rings.newest();
         let rings = newest.old_ring.iter().chain([&newest.ring]);
         let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());

@@ -1,5 +1,5 @@
 //! Clients of a strong bucket. They read, write, increment, patch and compare-and-set, one operation at a
-//! time, and retry unanswered operations through another node.
+//! time, and retry timed-out operations through another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,13 +44,13 @@ const FINAL_CHECK_KEYS: usize = 3;
 /// The shortest and the longest time that a client waits before it cancels, in nanoseconds.
 const CANCEL_AFTER: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
-/// The ttl of some writes to strong keys, in milliseconds. It is longer than any run, but shorter than the
+/// The TTL of some writes to strong keys, in milliseconds. It is longer than any run, but shorter than the
 /// error of some wrong clocks. So such a value must never expire during a run: that would be a lost write.
 const LEASE_MS: u64 = 240_000;
 /// The longest time for which the same nodes receive Paxos messages late, in nanoseconds.
 const DELAY_PERIOD_MAX: u64 = 400_000_000;
 
-/// Names one operation of a client of strong keys.
+/// Identifies one operation of a client of strong keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StrongOpId {
     /// The index of the simulated client that runs the operation.
@@ -66,19 +66,19 @@ struct PendingOp {
     key: usize,
     action: RegisterOp,
     request: Request,
-    /// The id of a write, from its first attempt on.
+    /// The operation id of a write, assigned at its first attempt.
     id: Option<ClientOpId>,
     attempts: u32,
     /// The serial number of the latest request (first try or retry) that was sent for this operation.
     serial: u64,
-    /// True if an earlier request for this operation got no answer, and so may still take effect.
+    /// True if an earlier request for this operation got no response, and so may still take effect.
     may_apply: bool,
     has_response: bool,
     /// True while the client pauses before the next attempt.
     is_backing_off: bool,
 }
 
-/// The clients of the strong bucket, and the answers that they received.
+/// The clients of the strong bucket, and the responses that they received.
 #[derive(Debug)]
 pub struct StrongClients {
     registers: Vec<Register>,
@@ -92,7 +92,7 @@ pub struct StrongClients {
     options: StrongOptions,
     bucket: Option<BucketId>,
     version_floors: Vec<VersionFloor>,
-    /// Nodes on whose disks strong keys were damaged.
+    /// The nodes on whose disks strong keys were corrupted.
     pub(crate) corrupt_nodes: BTreeSet<usize>,
     /// If set, clients send all requests to this node instead of a random one.
     target: Option<usize>,
@@ -102,7 +102,7 @@ pub struct StrongClients {
     /// The nodes that receive Paxos messages late, one bit for each.
     delayed_nodes: u64,
     delayed_until: u64,
-    /// The number of operations on strong keys that got an answer.
+    /// The number of operations on strong keys that got a response.
     pub completed: u64,
     /// The number of requests during ring changes that the availability oracle required to succeed, and that
     /// did.
@@ -158,15 +158,15 @@ impl StrongClients {
         self.registers.len()
     }
 
-    /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.
+    /// Stops cancellations, short timeouts and Paxos message delays, for the final checks.
     pub(crate) const fn stop_misbehaving(&mut self) {
         self.options.late_vote_chance = 0;
         self.options.cancellations = 0;
         self.options.timeout_ms = 1_500;
     }
 
-    /// Returns the extra delay of a message to a node. For a while, the same nodes receive all Paxos
-    /// messages late, so that together they miss what a majority agrees on.
+    /// Returns the extra delay of a message, in nanoseconds. The same nodes receive all Paxos messages late
+    /// for a period, so that they all miss the majority's decisions.
     pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
         let is_ours = if let Message::Fetch {
             request: Fetch { key, .. },
@@ -212,7 +212,7 @@ impl StrongClients {
         self.delayed_until = until;
     }
 
-    /// Returns the name of one of the keys in use; none if there are no strong keys.
+    /// Returns the name of one of the keys in use; `None` if there are no strong keys.
     pub(crate) fn first_key(&self) -> Option<Bytes> {
         let (key, _) = self.keys.first()?;
         self.bucket.map(|_| key_name(*key))
@@ -294,9 +294,9 @@ pub(crate) fn key_name(key: usize) -> Bytes {
     Bytes::from(format!("strong-{key}"))
 }
 
-/// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
-/// query. With a feed, some reads are snapshots of a part that has only their key. Some other reads
-/// list the key's token with values. Without `data`, each read is a get, which alone repairs a record.
+/// Builds the request for an operation. Depending on `data`, a read may be a collection query, a feed
+/// snapshot or a listing, each restricted to this key. Without `data`, every read is a get, which is the only
+/// kind of read that repairs a record.
 fn request(
     op: u32,
     key: usize,
@@ -406,7 +406,7 @@ impl World {
         }
     }
 
-    /// A client begins an operation on a strong key, or repeats one.
+    /// Starts a client's next operation on a strong key, or retries its pending one.
     pub(crate) fn step_strong(&mut self, client: usize) {
         if !self.faults_on {
             return;
@@ -465,8 +465,8 @@ impl World {
         }
     }
 
-    /// Ends a Redis command for its client. `result` is the answer, if there was one. Without an answer,
-    /// `is_certain` says that the command had no effect and will have none.
+    /// Completes a Redis command. If there is no `result`, `is_certain` means that the command had no effect
+    /// and will have none.
     pub(crate) fn end_redis_op(
         &mut self,
         StrongOpId { client, op }: StrongOpId,
@@ -522,7 +522,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    /// Checks a node's answer to an operation on a strong key.
+    /// Checks a node's response to an operation on a strong key.
     pub(crate) fn check_strong(
         &mut self,
         attempt: &Attempt,
@@ -564,8 +564,8 @@ impl World {
                 None => return Ok(()),
             },
             Response::Written(reply) => OpResult::Applied(reply.version, reply.number),
-            // A refusal ends the operation only if it is definite, or answers the latest retry. Otherwise a
-            // later retry may still take effect.
+            // A rejection ends the operation only if it is definite, or responds to the latest attempt.
+            // Otherwise a later retry may still take effect.
             Response::Error(error) if is_rejection(error.code) && (is_last || error.definite) => {
                 OpResult::Rejected
             }
@@ -574,10 +574,10 @@ impl World {
             {
                 return Ok(());
             }
-            // `check_op_id_date` has judged this refusal.
+            // `check_op_id_date` has already validated this rejection.
             Response::Error(error) if error.limit == Some(Limit::FutureDate) => return Ok(()),
             Response::Error(error) => {
-                let detail = format!("operation {op} was answered {error}");
+                let detail = format!("operation {op} returned {error}");
                 return Err(Violation::new("no phantom (P8)", self.now, detail));
             }
             Response::Unchanged
@@ -611,7 +611,7 @@ impl World {
         Ok(())
     }
 
-    /// Handles the answer to an attempt of a strong client, or the client's timeout.
+    /// Handles the response to an attempt of a strong client, or the client's timeout.
     pub(crate) fn on_strong_outcome(
         &mut self,
         StrongOpId { client, op }: StrongOpId,
@@ -696,9 +696,8 @@ impl World {
         Ok(())
     }
 
-    /// Triggers the repair of damaged records that hold only a Paxos promise, by reading their keys through
-    /// the damaged node. Anti-entropy cannot find such damage, because no other replica has a version of the
-    /// key.
+    /// Repairs corrupt records that hold only a Paxos promise, by reading their keys through the affected
+    /// node. Anti-entropy cannot detect them, because no other replica has a version of the key.
     fn repair_promise_only_records(&mut self) {
         for node in self.strong.corrupt_nodes.clone() {
             if self.processes[node].disk.objects().is_some() {

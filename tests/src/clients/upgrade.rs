@@ -1,8 +1,8 @@
-//! The operator who upgrades nodes, rolls some back, and finalizes while faults strike.
+//! An operator who upgrades nodes, rolls some back, and finalizes the upgrade during faults.
 //!
-//! All simulated nodes run the same code. A node of the previous release differs only in what it reports,
-//! and in not understanding the messages of finalization. `oracle::upgrade_formats` checks that it meets nothing
-//! else that is new.
+//! All simulated nodes run the same code. A node of the previous release only reports an older version and
+//! ignores finalization messages. `oracle::upgrade_formats` checks that no other new format is used before
+//! finalization.
 
 use std::collections::BTreeSet;
 
@@ -34,9 +34,9 @@ pub struct Upgrade {
     pub old_nodes: BTreeSet<usize>,
     /// The nodes that have ever reported the new release.
     reported_new: BTreeSet<usize>,
-    /// The requests to raise a data directory that a node of the new release was sent.
+    /// The `RaiseDirectoryVersion` requests sent to upgraded nodes, as (node, RPC id).
     raise_requests: BTreeSet<(usize, RpcId)>,
-    /// The nodes that have confirmed such a request.
+    /// The nodes that have confirmed raising their directory version.
     raised_nodes: BTreeSet<usize>,
     /// True once a node has proposed the new version.
     is_proposed: bool,
@@ -126,7 +126,7 @@ impl World {
         Err(Violation::new(upgrade_formats::GUARANTEE, self.now, detail))
     }
 
-    /// Checks a node's output during an upgrade, and returns what the releases involved make of it.
+    /// Checks a node's output during an upgrade, and alters or drops it as the previous release would.
     pub(crate) fn emulate_release(
         &mut self,
         node: usize,
@@ -205,7 +205,7 @@ impl World {
         let Some(to) = self.node_index(to) else {
             return Ok(());
         };
-        // The sender has also asked itself, so a rollback since the operator's request has failed.
+        // The sender has already raised its own directory version, so it cannot have been rolled back.
         self.upgrade.old_nodes.remove(&from);
         for node in [from, to] {
             if !self.upgrade.old_nodes.contains(&node)

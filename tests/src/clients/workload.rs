@@ -1,10 +1,9 @@
-//! The workload: what clients ask for, and how they react to answers.
+//! The main workload: generates client requests, and handles their responses.
 //!
-//! Each client keeps the contexts of its latest answers and uses them in later writes, however old
-//! they are. After no answer or an unknown outcome, it may send the same operation again, to any
-//! node. It may also do so after an answer, because networks duplicate requests. Some clients
-//! misbehave: they send contexts that are damaged, forged or of another key, or use an operation id
-//! twice.
+//! Each client saves the contexts of its latest responses and uses them in later writes, however old they
+//! are. After a timeout or an unknown outcome, it may resend the operation to any node. It may also do so
+//! after a response, because networks duplicate requests. Some clients misbehave: they send corrupt or forged
+//! contexts, send the context of another key, or reuse an operation id.
 
 mod key_names;
 mod write_batches;
@@ -38,7 +37,7 @@ const ATTEMPTS_MAX: u32 = 4;
 /// The largest value that the bucket allows.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// The client operation for which a request is sent. Oracles use it to check the answer.
+/// The client operation for which a request is sent. Oracles use it to check the response.
 #[derive(Clone, Debug)]
 pub enum Call {
     /// A get.
@@ -60,11 +59,11 @@ pub enum Call {
     ReuseId(OpIndex),
     /// A request of the simulated operator, such as a ring change.
     Admin,
-    /// A change of a bucket, with the unique number (mark) that identifies the change.
+    /// A bucket change, with its unique id.
     BucketChange(u32),
-    /// A request to a bucket whose history breaks, with its number.
+    /// A request of the fencing-token clients, with its number.
     FencingToken(usize),
-    /// A request about bulk loads, with the epoch of its node and the newest one when it was sent.
+    /// A request to the bulk-loaded bucket, with the target node's epoch and the newest epoch at send time.
     BulkLoad(u64, u64),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
@@ -84,26 +83,26 @@ pub struct Attempt {
     pub target: usize,
     /// The timeout of the request, in nanoseconds.
     pub timeout: u64,
-    /// The client operation for which the request is sent. Oracles use it to check the answer.
+    /// The client operation for which the request is sent. Oracles use it to check the response.
     pub call: Call,
     /// The request that the client sends.
     pub request: Request,
 }
 
-/// What a client observes after it has sent a request: an answer, a refused connection, or silence.
+/// The result of a request as its client observes it.
 #[derive(Clone, Debug)]
 pub enum CallOutcome {
-    /// The node answered. For a read or an acknowledged write, the second field has the operations that
+    /// The node responded. For a read or an acknowledged write, the second field has the operations that
     /// the returned context covers.
     Response(Box<Response>, Option<ReadContext>),
     /// The node could not be reached, so it certainly did not receive the request.
     ConnectionRefused,
-    /// No answer before the client gave up.
+    /// The client timed out without a response.
     Timeout,
 }
 
 impl CallOutcome {
-    /// Returns the node's answer, if there was one.
+    /// Returns the node's response, if there was one.
     #[must_use]
     pub fn response(&self) -> Option<&Response> {
         match self {
@@ -124,7 +123,7 @@ pub struct WorkloadCounts {
     pub retries: u64,
     /// Retries that went to another node than the attempt before.
     pub retries_elsewhere: u64,
-    /// Retries that were sent before the first attempt could be answered.
+    /// Retries that were sent while the first attempt was still pending.
     pub hedged_writes: u64,
     /// Operation ids used again for another write.
     pub reused_ids: u64,
@@ -186,7 +185,7 @@ pub struct Workload {
     /// Random choices of which reads carry a context, and which requests are cancelled.
     session_rng: Rng,
     callers: ClientHabits,
-    /// Difference between the cluster's time, which nodes tell to clients, and the true time.
+    /// The offset of cluster time, which clients obtain from nodes, from true time.
     pub time_offset_ms: i64,
     /// Counts of what clients did, for the summary of a run.
     pub counts: WorkloadCounts,
@@ -237,7 +236,7 @@ impl Workload {
         }
     }
 
-    /// Returns the bytes of every key; of an item, its stored name.
+    /// Returns all keys. In a sorted bucket, each is the encoded pair of key and sort key.
     #[must_use]
     pub fn keys(&self) -> &[Bytes] {
         &self.keys
@@ -252,13 +251,13 @@ impl Workload {
         }
     }
 
-    /// Returns the number of requests for which a client still awaits an answer.
+    /// Returns the number of requests for which a client still awaits a response.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Returns what a pending attempt is sent for.
+    /// Returns the operation to which a pending attempt belongs.
     pub(crate) fn call(&self, serial: u64) -> Option<Call> {
         Some(self.waiting.get(&serial)?.call.clone())
     }
@@ -272,7 +271,7 @@ impl Workload {
         }
     }
 
-    /// Makes clients behave well from now on, for the recovery phase at the end of a run.
+    /// Disables client misbehaviour, for the recovery phase at the end of a run.
     pub fn stop_misbehaving(&mut self) {
         self.options.short_timeouts = 0;
         self.options.hedged_writes = 0;
@@ -287,7 +286,7 @@ impl Workload {
         self.options.timeout = timeout;
     }
 
-    /// Returns how long a client waits for an answer before it gives up, in nanoseconds.
+    /// Returns how long a client waits for a response, in nanoseconds.
     #[must_use]
     pub fn client_timeout(&self) -> u64 {
         self.options.client_timeout()
@@ -325,8 +324,8 @@ impl Workload {
         self.retarget(attempt, target)
     }
 
-    /// Sometimes adds to a get the latest context that its client has for the key, and that of another client
-    /// whose session it continues.
+    /// Sometimes adds session contexts to a get: the client's own latest context for the key, and that of
+    /// another client.
     fn maybe_add_session(&mut self, attempt: Attempt) -> Attempt {
         let Call::Read(read) = &attempt.call else {
             return attempt;
@@ -355,7 +354,7 @@ impl Workload {
         attempt
     }
 
-    /// Returns after how many nanoseconds a client cancels an attempt, if it does.
+    /// Decides whether the client cancels this attempt, and returns the delay in nanoseconds.
     pub fn cancel_delay(&mut self, attempt: &Attempt) -> Option<u64> {
         let may = matches!(attempt.call, Call::Read(_) | Call::Write(_));
         if self.options.cancelled == 0 || !may || !self.session_rng.chance(self.options.cancelled) {
@@ -367,7 +366,7 @@ impl Workload {
     }
 
     fn pick_key(&mut self, now: u64) -> u32 {
-        // Keys must also rest: the next write would hide a lost one, and prevent garbage collection.
+        // Rotate the hot keys, because continuous writes would mask lost writes and prevent GC.
         if let Some(period) = self.hot_period.filter(|_| self.rng.chance(900_000)) {
             let hot = self.rng.index(self.options.hot_keys) as u64;
             let key = Rng::new(now / period, hot).index(self.options.keys);
@@ -464,7 +463,7 @@ impl Workload {
             })
     }
 
-    /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.
+    /// Decides whether the client also sends this write to a second node. Returns the delay in nanoseconds.
     pub fn hedge_delay(&mut self, attempt: &Attempt) -> Option<u64> {
         let is_write = matches!(attempt.call, Call::Write(_));
         (is_write && self.rng.chance(self.options.hedged_writes))
@@ -613,7 +612,7 @@ impl Workload {
             self.counts.short_timeouts += 1;
             return u32::try_from(self.rng.below(20)).expect("below 20");
         }
-        u32::try_from(self.options.timeout.as_millis()).expect("budgets are short")
+        u32::try_from(self.options.timeout.as_millis()).expect("timeouts are short")
     }
 
     pub(crate) fn attempt(
@@ -680,7 +679,7 @@ impl Workload {
             return Some(self.write(attempt.client, index, history));
         }
         if op.attempts >= ATTEMPTS_MAX || !self.rng.chance(chance) {
-            // A scenario may repeat any write of client 0.
+            // Never release the ids of client 0, because a scenario may retry any of its writes.
             if let (1.., 1, Some(id), Some(response)) =
                 (attempt.client, op.attempts, op.id, outcome.response())
             {
@@ -759,7 +758,7 @@ fn context(op: &Op) -> Option<Bytes> {
     op.forged_context.clone().or(seen)
 }
 
-/// Returns the versions of an answer, if it has any.
+/// Returns the versions and context in the response to a get or write.
 #[must_use]
 pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
     match response {
@@ -822,7 +821,7 @@ impl Op {
         }
     }
 
-    /// Sets the context of the write, and the operations that its author had seen.
+    /// Sets the context of the write, and the operations that its client had seen.
     #[must_use]
     pub fn with_context(self, context: Bytes, ops: &[OpIndex]) -> Self {
         let ops = Rc::from(ops);

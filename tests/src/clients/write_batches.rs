@@ -1,7 +1,7 @@
-//! Clients that write pages, which race with ordinary writes to the same keys and with ring changes.
+//! Clients that write batches, which race with ordinary writes to the same keys and with ring changes.
 //!
-//! Each outcome in a page's reply is translated into the response to a single put. So the usual oracles check
-//! it, and its client retries it as a single put.
+//! Each outcome in a batch reply is translated into the response to a single put, so that the usual oracles
+//! and retry logic apply.
 
 use std::collections::BTreeMap;
 
@@ -21,18 +21,18 @@ use crate::{
     world::{Event, World, rng::Rng},
 };
 
-/// The chances per million that a page begins with an operation, and when a node adopts a configuration.
+/// The chances per million of sending a batch with each operation, and when a node adopts a configuration.
 pub(crate) const CHANCE_PER_OP: u32 = 15_000;
 pub(crate) const CHANCE_PER_RING_CHANGE: u32 = 150_000;
 
-/// The pages of a run.
+/// The clients that send write batches.
 #[derive(Debug)]
 pub struct BatchWriters {
-    /// The pages that have no reply yet, by the serial numbers of their requests.
+    /// The pending batches, by request serial number.
     in_flight: BTreeMap<u64, PendingBatch>,
-    /// The write of each version that any node has created, in order.
+    /// The operation behind each version that any node has created, in order of creation.
     pub(crate) applied: Vec<OpIndex>,
-    /// How many writes pages have applied or may have applied, and what has raced with them.
+    /// Counts of the batched writes that may have been applied, and of their races.
     pub(crate) counts: BTreeMap<&'static str, u64>,
     rng: Rng,
 }
@@ -40,7 +40,7 @@ pub struct BatchWriters {
 #[derive(Debug)]
 struct PendingBatch {
     attempts: Vec<Attempt>,
-    /// The length of [`BatchWriters::applied`] when the page was sent.
+    /// The length of [`BatchWriters::applied`] when the batch was sent.
     applied_before: usize,
 }
 
@@ -56,7 +56,7 @@ impl BatchWriters {
 }
 
 impl World {
-    /// Sends a page of new and used keys, with this chance per million.
+    /// With this chance per million, sends a batch of writes to new and existing keys.
     pub(crate) fn maybe_write_batch(&mut self, chance: u32) {
         if !self.faults_on
             || self.options.workload.batch_keys == 0
@@ -95,7 +95,7 @@ impl World {
                 self.plan_request(rival, arrival.map(|at| at + delay));
             }
         }
-        // All attempts of a write come from one site, so a page takes only the writes of its node's site.
+        // All attempts of a write must go to one site, so batch only the writes for this node's site.
         let sites = self.options.sites.clone();
         for write in &mut writes {
             write.target = node;
@@ -110,7 +110,7 @@ impl World {
         self.send_write_batch(node, here);
     }
 
-    /// Sends the puts of one client to a node as a page.
+    /// Sends the puts of one client to a node as a batch.
     pub fn send_write_batch(&mut self, node: usize, attempts: Vec<Attempt>) {
         let Some(first) = attempts.first() else {
             return;
@@ -118,12 +118,12 @@ impl World {
         let mut batch = WriteBatchRequest {
             bucket: self.options.bucket().to_owned(),
             writes: Vec::new(),
-            timeout_ms: u32::try_from(first.timeout / 1_000_000).expect("budgets are short"),
+            timeout_ms: u32::try_from(first.timeout / 1_000_000).expect("timeouts are short"),
         };
         let timeout_at = self.now + self.workload.client_timeout();
         for attempt in &attempts {
             let Request::Put(write) = &attempt.request else {
-                panic!("a page consists of puts")
+                panic!("a batch consists of puts")
             };
             batch.writes.push(write.clone());
             self.queue.push(
@@ -149,7 +149,7 @@ impl World {
         self.send_request(batch);
     }
 
-    /// Checks each outcome of a page, and tells its client. Returns false if the request is not such a page.
+    /// Checks each outcome of a batch and passes it to the client. Returns false if `serial` is not a batch.
     pub(crate) fn check_batch_reply(
         &mut self,
         node: usize,
@@ -177,16 +177,16 @@ impl World {
 
     fn count_races(&mut self, config: &ClusterConfig, batch: &PendingBatch, attempt: &Attempt) {
         let Call::Write(index) = attempt.call else {
-            panic!("a page consists of writes")
+            panic!("a batch consists of writes")
         };
         let key = self.history.op(index).key;
         let has_rival = self.batch_writers.applied[batch.applied_before..]
             .iter()
             .any(|other| *other != index && self.history.op(*other).key == key);
         for (name, applies) in [
-            ("paged_writes", true),
-            ("paged_writes_with_rival", has_rival),
-            ("paged_writes_in_ring_change", config.phase != Phase::Stable),
+            ("batch_writes", true),
+            ("batch_writes_with_rival", has_rival),
+            ("batch_writes_in_ring_change", config.phase != Phase::Stable),
         ] {
             *self.batch_writers.counts.entry(name).or_default() += u64::from(applies);
         }
@@ -204,7 +204,7 @@ impl World {
             BatchWriteOutcome::Unknown => return error(ErrorCode::UnknownOutcome),
         };
         let Call::Write(index) = attempt.call else {
-            panic!("a page consists of writes")
+            panic!("a batch consists of writes")
         };
         let op = self.history.op(index);
         let key = &self.layout.record_keys[index_of(op.key)];
@@ -213,9 +213,9 @@ impl World {
             .map(|at| reply.replicas[*at].clone())
             .collect();
         Response::Written(WriteReply {
-            // A page shows its client no versions.
+            // A batch reply contains no versions, so the context is empty.
             context: ContextKey::new(CONTEXT_SECRET).seal(CLUSTER_ID, key, &Context::default()),
-            // A page uses no fallbacks, so it promises W replicas.
+            // A batch uses no fallbacks, so it guarantees W primaries.
             primaries: op
                 .w
                 .min(u8::try_from(names.len()).expect("a run has few nodes")),
@@ -227,5 +227,5 @@ impl World {
 }
 
 fn error(code: ErrorCode) -> Response {
-    Response::Error(ErrorBody::new(code, "the outcome of a write in a page"))
+    Response::Error(ErrorBody::new(code, "the outcome of a write in a batch"))
 }

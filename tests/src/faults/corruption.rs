@@ -92,8 +92,8 @@ impl World {
         Some(format::decode(key, &bytes).ok()?.version_set)
     }
 
-    /// Returns whether two other nodes have all of `stored`, as records of or hints for different replicas.
-    /// That is what a write is acknowledged with, so the other faults need not know about lost hints.
+    /// Returns whether two other nodes hold all of `stored` for different owners, as records or hints. This
+    /// matches the write quorum, so other faults need not account for lost hints.
     fn has_two_copies_without(&self, node: usize, key: &RecordKey, stored: &VersionSet) -> bool {
         let mut copies = Vec::new();
         for owner in ReplicaLocator::new(self.rings.newest()).serving(self, key) {
@@ -186,7 +186,7 @@ impl World {
         true
     }
 
-    /// Corrupts a record or a block of contents that are being loaded, served or retained.
+    /// Corrupts a record or block in any generation of the bulk-loaded bucket.
     pub(super) fn corrupt_bulk_loaded_record(&mut self) {
         let node = self.nemesis.disk_rng.index(self.processes.len());
         let replicas = ReplicaLocator::new(self.rings.newest());
@@ -221,13 +221,13 @@ impl World {
         false
     }
 
-    /// Returns whether an uncovered gap must outlast ring changes. The previous release does not pass gaps
-    /// on, and a dead node cannot.
+    /// Returns whether a gap that no replica can refill must survive ring changes. Neither the previous
+    /// release nor a dead node transfers gaps to the new owner.
     const fn keeps_uncovered_gaps(&self) -> bool {
         !self.options.upgrades && self.options.node_loss.is_none()
     }
 
-    /// Corrupts a node's copy of a record in such a way that scans can pass it.
+    /// Corrupts a node's copy of a record without making scans over it fail.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
         if self.processes[node]
             .disk
@@ -257,7 +257,7 @@ impl World {
     /// neighbouring records, and so includes keys that do not exist.
     fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> Gap {
         let rng = &mut self.nemesis.disk_rng;
-        // Other runs may create buckets whose writes have one copy.
+        // A block may span all buckets only if the run creates none whose writes have a single copy.
         let has_fixed_buckets = !self.tokens.is_on && !self.options.sites.is_on();
         let bucket = (!has_fixed_buckets || rng.chance(750_000)).then_some(key.bucket);
         let in_block = |other: &&RecordKey| bucket.is_none_or(|id: BucketId| id == other.bucket);
@@ -305,7 +305,7 @@ impl World {
         let is_first_loss = dead.is_empty() && !self.was_corrupted_elsewhere(node, key);
         let stored = self.copy_on(node, key).map(|record| record.version_set);
         let stored = stored.unwrap_or_default();
-        // The oracle of bulk loads excuses no missing key, so the repair must find the record at once.
+        // The bulk-load oracle exempts no missing key, so a serving replica must already have the record.
         let is_repairable = !replicas.is_bulk_loaded(key.bucket)
             || replicas.serving(self, key).into_iter().any(|other| {
                 let copy = self.copy_on(other, key).map(|record| record.version_set);
@@ -362,7 +362,7 @@ impl World {
             })
     }
 
-    /// Counts a fault for the summary of the run, together with the rare situations in which it strikes.
+    /// Counts a fault for the run's summary, along with any rare situation in which it occurred.
     fn count_corruption(&mut self, node: usize, name: &'static str) {
         let mut corruptions = self.corruptions.iter().enumerate();
         let is_second =

@@ -1,8 +1,8 @@
-//! Disk loss at the worst moment: decides when a node loses its data directory.
+//! Destroys a node's data directory at critical moments.
 //!
-//! Either writes are waiting for one more replica when another holder loses its data directory. Or a member
-//! is down while a directory is replaced, and learns of the new one only after a further restart. The choices
-//! come from a separate random stream, and only runs with these fault classes have them.
+//! In one case, the node has acknowledged writes that are still waiting for another replica. In the other, a
+//! member is down during the replacement and only sees the new directory after a further restart. These
+//! faults use a separate random stream, and occur only in runs that enable their classes.
 
 use quorate_ring::ClusterConfig;
 
@@ -35,7 +35,7 @@ impl World {
     /// replica.
     ///
     /// That replica is cut off from all nodes but `node`, until the cluster knows of the loss. When it
-    /// answers at last, coordinators must no longer count the acknowledgements from the lost directory.
+    /// finally responds, coordinators must no longer count the acknowledgements from the lost directory.
     fn lose_disk_before_copy(&mut self, node: usize) {
         let Some((key, other)) = self.random_owned_key(node) else {
             return;

@@ -29,8 +29,8 @@ const BROWNOUT_REQUEST_INTERVAL: u64 = 500_000;
 /// The shortest time for which a disk stays nearly full, in nanoseconds. It is long because in reality an
 /// operator has to free the space.
 const DISK_LOW_DURATION_MIN: u64 = 4_000_000_000;
-/// How to fill a key with siblings, as (number of puts, bytes per value). `LARGE_SIBLINGS` reaches the key's limit of
-/// bytes, `SMALL_SIBLINGS` its limit of siblings.
+/// How to fill a key with siblings, as (number of puts, bytes per value). `LARGE_SIBLINGS` reaches the key's
+/// size limit, and `SMALL_SIBLINGS` its sibling limit.
 const LARGE_SIBLINGS: (u64, usize) = (10, 1 << 20);
 const SMALL_SIBLINGS: (u64, usize) = (110, 40);
 const SIBLING_PUT_INTERVAL: u64 = 20_000_000;
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Carries out a fault.
+    /// Injects a fault immediately.
     pub fn inject(&mut self, fault: Fault) {
         self.apply_fault(fault);
         self.record_health();
@@ -387,8 +387,8 @@ impl World {
         rings.all(|ring| ring.members().len() > 1)
     }
 
-    /// Tells the read-consistency (session) oracle that a node may have lost its copies, by calling `how` for
-    /// each key that the node may own.
+    /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `how` for each
+    /// key that the node may own.
     fn record_lost_copies(&mut self, node: usize, how: fn(&mut ReadOracle, u32, u64)) {
         let moves = self.options.ring_interval.is_some();
         for key in 0..self.layout.owners.len() {
@@ -399,8 +399,8 @@ impl World {
         }
     }
 
-    /// Returns a node on which faults may damage this key's record. In a fixed ring it is always the same
-    /// replica, so that good copies remain.
+    /// Returns a node on which this key's record may be corrupted. In a fixed ring it is always the same
+    /// replica, so that intact copies remain.
     fn corruptible_copy(&mut self, key: usize) -> Option<(usize, u32)> {
         let number = u32::try_from(key).expect("a run has few keys");
         if self.options.ring_interval.is_some() {
@@ -412,7 +412,7 @@ impl World {
         spread.then_some((owners[key % owners.len()], number))
     }
 
-    /// Corrupts one copy of a counter, a document or a strong key. In a fixed ring, `number` picks it.
+    /// Corrupts one copy of a counter, document or strong key. In a fixed ring, `number` selects the owner.
     pub(crate) fn corrupt_one_copy(&mut self, key: RecordKey, owners: &[usize], number: usize) {
         if self.options.ring_interval.is_some() {
             if let Some(node) = self.choose_victim(&key) {
@@ -492,7 +492,7 @@ impl World {
         self.record_health();
     }
 
-    /// Starts a node that is down, unless it is lost for good.
+    /// Starts a stopped node, unless it is permanently dead.
     pub fn start(&mut self, node: usize) {
         if self.node_loss.dead.contains(&node) {
             return;
@@ -506,9 +506,9 @@ impl World {
         }
         self.trace
             .log(self.now, format_args!("n{} starts", node + 1));
-        // Only node 0 is told about the nodes that wait to join the ring; the others learn of them by gossip.
-        // That stands for their request to join, which a dead node does not repeat. Founders stay listed.
-        // Among two neighbours that takes long, so there the admitting member's broadcast reaches all.
+        // Simulate join requests by giving node 0 the list of pending members; gossip informs the others.
+        // Dead nodes do not repeat their request, but initial members stay listed. With only two neighbours
+        // gossip is slow, so all nodes get the list, as if from the admitting member's broadcast.
         let knows_pending = node == 0 || self.options.gossip_circles == 1;
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
@@ -555,7 +555,7 @@ impl World {
     /// Pauses a node.
     pub fn pause(&mut self, node: usize) {
         self.trace
-            .log(self.now, format_args!("n{} stands still", node + 1));
+            .log(self.now, format_args!("n{} pauses", node + 1));
         self.processes[node].paused = true;
         self.record_health();
     }
@@ -563,7 +563,7 @@ impl World {
     /// Lets a paused node continue.
     pub fn resume(&mut self, node: usize) {
         self.trace
-            .log(self.now, format_args!("n{} goes on", node + 1));
+            .log(self.now, format_args!("n{} resumes", node + 1));
         let process = &mut self.processes[node];
         process.paused = false;
         for waiting in process.open_requests.values_mut() {
@@ -587,7 +587,7 @@ impl World {
         }
     }
 
-    /// Damages a node's record of a key; false if there is none.
+    /// Corrupts a node's record of a key. Returns false if there is none.
     pub fn corrupt(&mut self, node: usize, key: u32) -> bool {
         self.corrupt_with(node, key, Disk::corrupt)
     }
@@ -635,7 +635,7 @@ impl World {
         let gap = Gap {
             first: token,
             last: token,
-            // A block of pieces has all buckets.
+            // A lost block of chunks affects all buckets, so half of the gaps name no bucket.
             bucket: key.is_multiple_of(2).then(|| bucket_of(stored)),
         };
         self.lose_range(node, gap);
@@ -673,7 +673,7 @@ impl World {
         self.read_oracle.record_silent_loss(key, self.now);
     }
 
-    /// Silently removes a key from a node's disk; false if it is not there.
+    /// Silently removes a key from a node's disk. Returns false if it does not exist.
     pub fn lose_record(&mut self, node: usize, key: u32) -> bool {
         let stored = &self.layout.store_keys[index_of(key)];
         let lost = self.processes[node].disk.lose_record(stored);

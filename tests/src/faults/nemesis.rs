@@ -1,11 +1,10 @@
-//! The nemesis decides, from the seed, which fault strikes and when.
+//! The nemesis chooses faults and their times from the seed.
 //!
-//! Faults always leave one good copy of each acknowledged write, so that every loss is a bug. Damage to
-//! single records (bit rot, silent loss, misdirected writes) always strikes the same replica of a key,
-//! and only in runs whose writes ask for at least two. If the ring changes, `corruption` chooses the
-//! replica from the state of the disks instead. Damage to whole data directories strikes only
-//! one node of a run, and never together with damage to single records. A disk that failed a sync keeps
-//! what it synced before.
+//! Faults always leave one intact copy of each acknowledged write, so that every loss is a bug. Record
+//! corruption (bit rot, silent loss, misdirected writes) always affects the same replica of a key, and occurs
+//! only in runs whose writes require at least two copies. If the ring changes, `corruption` chooses the
+//! replica by inspecting the disks instead. Faults of whole data directories affect only one node per run,
+//! and are never combined with record corruption. A failed sync does not lose previously synced data.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -24,7 +23,7 @@ const BROWNOUT_MAX: u64 = 300_000_000;
 pub enum Fault {
     /// These nodes crash at the same instant. Each entry is a node and the time until it restarts.
     Crash(Vec<(usize, u64)>),
-    /// This process dies when its disk ends a commit, and stays down for the given time.
+    /// This process crashes when its disk completes a commit, and stays down for the given time.
     CrashOnCommit(usize, u64),
     /// This process dies after the given number of inputs, and stays down for the given time.
     CrashAfterInputs(usize, u32, u64),
@@ -34,8 +33,8 @@ pub enum Fault {
     Partition(Vec<(usize, usize)>, u64),
     /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
     ClockJump(usize, i64),
-    /// This node restarts, and has no network for the given time. In a run with wrong clocks, its clock
-    /// therefore has this offset, in milliseconds.
+    /// This node restarts without a network for the given time. In a run with clock faults, its
+    /// unsynchronized clock has the given offset, in milliseconds.
     IsolatedStart(usize, u64, i64),
     /// This node's disk is slow for the given time.
     SlowDisk(usize, u64),
@@ -43,9 +42,9 @@ pub enum Fault {
     HangingReads(usize, u64),
     /// The next sync of this node's disk fails. The node stops, and stays down for the given time.
     FsyncError(usize, u64),
-    /// Data on a node's disk is damaged.
+    /// Data on a node's disk is corrupted or lost.
     Corruption(Corruption),
-    /// This disk takes no writes for the given time.
+    /// This disk is full and rejects writes for the given time.
     DiskFull(usize, u64),
     /// This disk is nearly full for the given time.
     DiskLow(usize, u64),
@@ -63,7 +62,7 @@ pub enum Fault {
     /// A client sends a request for this key.
     RequestKey(u32),
     /// One replica of this key is cut off for the given time. When it returns, another replica is cut
-    /// off, and the record on the third is damaged.
+    /// off, and the record on the third is corrupted.
     CorruptAmidPartitions(usize, u64),
     /// The disks of these nodes become slow, and then the nodes lose power together. The fields are the nodes
     /// with their downtimes, how long the disks are slow, and how many client requests are sent meanwhile.
@@ -74,7 +73,7 @@ pub enum Fault {
     LoseNode,
 }
 
-/// Damage to the data on a node's disk.
+/// Corruption or loss of data on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
     /// A record or block of any bucket is corrupted on any node.
@@ -95,7 +94,7 @@ pub enum Corruption {
     Wipe(usize, u64),
     /// This node's data directory is backed up, or restored from the backup if there is one.
     Restore(usize, u64),
-    /// This disk acknowledges the next write and does not carry it out.
+    /// This disk acknowledges the next write but discards it.
     LyingDisk(usize),
     /// This node loses power, and the last synced commits in its storage journal (write-ahead log) are lost
     /// too.
@@ -144,7 +143,7 @@ pub struct Nemesis {
     nodes: usize,
     keys: usize,
     hot_keys: usize,
-    /// The one node whose whole data directory may be damaged.
+    /// The only node whose whole data directory may be corrupted or lost.
     victim: usize,
     /// The chance per million that a fault strikes node 0 instead of a random node, so that faults overlap.
     same_node_chance: u32,
@@ -188,7 +187,7 @@ impl Nemesis {
         (!self.classes.is_empty()).then(|| self.rng.exponential(self.interval))
     }
 
-    /// Returns the next fault; none if its class is switched off in `Options::disabled_faults`.
+    /// Returns the next fault; `None` if its class is switched off in `Options::disabled_faults`.
     pub fn next_fault(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
         let node = if self.rng.chance(self.same_node_chance) {
@@ -260,8 +259,8 @@ impl Nemesis {
         Some(fault)
     }
 
-    /// Returns an error of up to five minutes, in either direction. Errors of minutes, seconds and fractions
-    /// of a second meet different limits.
+    /// Returns a clock offset of up to five minutes in either direction. The magnitude varies, because
+    /// minutes, seconds and fractions of a second exercise different limits.
     fn clock_error_ms(&mut self) -> i64 {
         (self.rng.below(600_000).cast_signed() - 300_000) / self.rng.pick(&[1, 1, 1, 20, 200])
     }

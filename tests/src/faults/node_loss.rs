@@ -1,9 +1,9 @@
-//! A node that dies for good, and the operator who removes it from the ring.
+//! Permanent loss of a node, and its removal from the ring by the operator.
 //!
-//! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at any
-//! time. The operator stages `remove --dead` for it until that is agreed on, also after all other faults have
-//! ended. Writes of such a run need two copies and corruption spares the last one,
-//! so all oracles apply in full.
+//! In some runs, one member dies and never restarts, either in a given phase of a ring change or at a random
+//! time. The operator retries `remove --dead` until it is committed, even after all other faults have ended.
+//! Writes in these runs require two copies, and the last copy is never corrupted, so all oracles apply
+//! without exemptions.
 //!
 //! In a run with sites, a whole site may die instead: see `site_loss`.
 
@@ -30,7 +30,7 @@ pub(crate) struct NodeLoss {
     pub(super) rng: Rng,
     /// The indexes of the permanently dead nodes: one, or all of a site. Empty until they have died.
     pub(crate) dead: BTreeSet<usize>,
-    /// The step of the ring change at which the operator first asked to remove the dead node.
+    /// The ring-change phase in which the operator first requested the dead node's removal.
     removed_in_phase: Option<Phase>,
 }
 
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Perhaps kills a node for good in the step of a ring change that has just begun.
+    /// Sometimes schedules a permanent node loss in the ring-change phase that has just begun.
     pub(crate) fn plan_loss_in_phase(&mut self, config: &ClusterConfig) {
         let rng = &mut self.node_loss.rng;
         if self.options.node_loss == Some(LossTiming::InPhase(config.phase)) && rng.chance(500_000)
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    /// Kills a node of the present or the previous ring for good, unless a node has died for good already.
+    /// Permanently kills a member of the current or previous ring, at most once per run.
     pub(crate) fn lose_node(&mut self) {
         if !self.node_loss.dead.is_empty() {
             return;
@@ -110,7 +110,7 @@ impl World {
     /// Kills a node, and never starts it again.
     pub(crate) fn kill_permanently(&mut self, node: usize) {
         self.trace
-            .log(self.now, format_args!("n{} is lost for good", node + 1));
+            .log(self.now, format_args!("n{} dies permanently", node + 1));
         self.node_loss.dead.insert(node);
         self.crash(node, None);
     }
@@ -132,8 +132,7 @@ impl World {
         .collect()
     }
 
-    /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no
-    /// dead node.
+    /// Sends the operator's next request to remove dead members. Returns false if there are none.
     pub(crate) fn remove_dead_nodes(&mut self) -> bool {
         let Some(name) = self.dead_members().pop() else {
             return false;
@@ -175,7 +174,7 @@ impl World {
         }
     }
 
-    /// Returns the processes that are not lost for good.
+    /// Returns the processes that are not permanently dead.
     pub(crate) fn survivors(&self) -> impl Iterator<Item = &Process> {
         let dead = &self.node_loss.dead;
         let all = self.processes.iter().enumerate();

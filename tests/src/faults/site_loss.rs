@@ -1,11 +1,11 @@
-//! A site whose nodes all die for good, and the changes with which the operator gives it up.
+//! Permanent loss of a site, and the ring changes with which the operator removes it.
 //!
-//! A site is lost only if the cluster is made to outlive that: a majority of the members remains, each bucket
-//! has replicas elsewhere, and no majority of a strong key's owners fits into the site. The site's clients
-//! get no more answers, and what only they were told is owed to no later read. A write may be lost if only
-//! this site has acknowledged it, and no other site had it when the site died.
+//! A site is lost only if the cluster is configured to survive that: a majority of members remains, each
+//! bucket has replicas elsewhere, and the site holds no majority of a strong key's owners. Later reads need
+//! not reflect results that only this site's clients saw. A write may be lost if only this site acknowledged
+//! it, and no other site had it when the site died.
 //!
-//! The buckets of `oracle::fencing_tokens` are the exception: they lose their home site, and even all replicas.
+//! The buckets of `oracle::fencing_tokens` are an exception: they may lose their home site or all replicas.
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
@@ -15,14 +15,14 @@ use crate::{
     clients::history::OpIndex, options::sites::SITES, oracle::fencing_tokens, world::World,
 };
 
-/// True if the replicas in `site` answer the clients in `clients`.
+/// Returns whether the replicas in `site` serve requests from the site `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
     let serving = ring.serving_owners(Partition(0), placement, SITES[clients]);
     serving.is_some_and(|owners| owners.site == SITES[site])
 }
 
 impl World {
-    /// Returns the ring that serves reads, and during a change the other one.
+    /// Returns the ring that serves reads and, during a ring change, the write-only ring.
     fn active_rings(&self) -> Vec<Ring> {
         let config = self.rings.newest();
         config
@@ -32,7 +32,7 @@ impl World {
             .collect()
     }
 
-    /// Kills a site that the cluster can do without, if there is one.
+    /// Kills a random site whose loss the cluster can survive, if there is one.
     pub(super) fn lose_random_site(&mut self) {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets);
         let (Ok(catalogue), Some(&first)) = (catalogue, self.options.sites.client_sites.first())
@@ -53,8 +53,8 @@ impl World {
                         owners.site != SITES[site] || 2 * owners.nodes.len() <= count
                     });
                 }
-                // Counters, queries and feeds have their clients in the first site, and their oracles excuse
-                // no loss. So another site must serve those clients.
+                // The oracles of counters, queries and feeds have no exemption for site loss, so spare the
+                // site that serves their clients.
                 !serves(ring, bucket.placement(), site, first)
             };
             2 * ring.members_in(SITES[site]).count() < ring.members().len()
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Kills all nodes of a site for good. The operator gives the site up, at the latest when the run ends.
+    /// Permanently kills all nodes of a site. The operator removes them by the end of the run.
     pub fn lose_site(&mut self, site: usize) {
         let (dead, others): (Vec<usize>, Vec<usize>) =
             (0..self.processes.len()).partition(|node| self.options.sites.site(*node) == site);
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// Returns what the operator must stage to give up a site, and the text by which nodes list each step.
+    /// Returns the ring changes that remove a site, each with its description in the list of staged changes.
     pub(crate) fn site_removal_steps(&self, site: usize) -> Vec<(String, StagedChange)> {
         let ring = self.rings.newest().read_ring();
         let rules = ring.rules().values();
@@ -108,7 +108,8 @@ impl World {
                             .map(|other| format!("{other}=1")),
                     );
                 }
-                // No other bucket uses a placement that has no other site.
+                // Skip a placement with no site left. Only fencing-token buckets use one, and they moved
+                // above.
                 let name = rule.name.clone();
                 let counts = left.join(",").parse::<SiteCounts>().ok()?;
                 let text = Change::Placement(name.clone(), counts.clone()).describe();

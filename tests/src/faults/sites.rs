@@ -12,7 +12,7 @@ use crate::{
 const PARTITION_DURATION: (u64, u64) = (1_000_000_000, 15_000_000_000);
 
 impl World {
-    /// Plans the next network partition of a site, if the run has such network partitions.
+    /// Schedules the next network partition of a site, if the run enables them.
     pub(crate) fn plan_site_partition(&mut self) {
         if let Some(mean) = self.options.sites.partition_interval {
             let at = self.now + self.site_oracle.rng.exponential(mean);
@@ -20,7 +20,7 @@ impl World {
         }
     }
 
-    /// Ends the network partition of a site, or begins one.
+    /// Reconnects the site `cut` if given, and otherwise partitions a random site.
     pub(crate) fn partition_site(&mut self, cut: Option<usize>) {
         if !self.faults_on {
             return;
@@ -54,8 +54,9 @@ impl World {
         self.record_health();
     }
 
-    /// Sends a request to a node in its client's site, and makes some ask for all sites. All attempts of a
-    /// write go to one site. So do all that only one client's memory can check, such as the pages of a feed.
+    /// Routes a request to a node in its client's site, and makes some requests require all sites. All
+    /// attempts of a write go to one site, as do requests checked against one client's state, like feed
+    /// polls.
     pub(crate) fn route_to_client_site(&self, attempt: &mut Attempt) {
         let sites = &self.options.sites;
         let number = match attempt.call {

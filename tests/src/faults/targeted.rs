@@ -1,11 +1,11 @@
-//! Faults aimed at moments that chance rarely meets: the steps of a ring change, and the first messages
-//! after a data directory was restored.
+//! Faults aimed at moments that random timing rarely hits: the phases of a ring change, and the first
+//! messages after a data directory is restored. They use a separate random stream, and only some runs enable
+//! them.
 //!
-//! When a ring begins to change, an owner with a slow disk learns of it late, accepts writes under
-//! the old ring, and loses power. Or a member that is about to leave keeps hints, because it alone
-//! cannot reach their owner. When a ring has changed, a member that left is cut off before it has
-//! delivered its records. A joining member loses its directory. The choices come from a separate
-//! random stream, and only some runs have these faults.
+//! - An owner with a slow disk adopts a new ring late, accepts writes under the old ring, and loses power.
+//! - A leaving member holds hints for an owner that only it cannot reach.
+//! - A member that has left is partitioned before it has handed off its records.
+//! - A joining member loses its data directory.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ const OWNER_OUTAGE: u64 = 2_500 * MS;
 /// How long the other nodes' disks are slow after a node's data directory was restored from a backup, in
 /// nanoseconds.
 const SLOW_DISK_DURATION: u64 = 900 * MS;
-/// How many client requests are sent for each key that exists only in a restored backup, because the other
-/// nodes have garbage-collected it. `PURGED_KEY_INTERVAL` is the time between two requests, in nanoseconds.
+/// The number of requests for each key that exists only in a restored backup, because the other nodes have
+/// purged it. `PURGED_KEY_INTERVAL` is the time between two requests, in nanoseconds.
 const PURGED_KEY_REQUESTS: u64 = 12;
 const PURGED_KEY_INTERVAL: u64 = 15 * MS;
 /// How long Paxos messages to a key's new replica are delayed after a ring change, in nanoseconds.
@@ -37,7 +37,7 @@ const PAXOS_DELAY_PERIOD: u64 = 500 * MS;
 const LONG_OUTAGE: u64 = 20_000 * MS;
 
 impl World {
-    /// Perhaps injects a fault that targets the step of a ring change that has just begun.
+    /// Sometimes injects a fault aimed at the ring-change phase that has just begun.
     pub(crate) fn inject_ring_change_faults(&mut self, config: &Arc<ClusterConfig>) {
         self.plan_loss_in_phase(config);
         self.plan_transfer_corruption(config);
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Plans the long outage of a run that has one. It strikes node 0.
+    /// Schedules a long partition of node 0, if the run enables it.
     pub(crate) fn plan_long_outage(&mut self) {
         if !self.options.classes.long_outage {
             return;
@@ -78,7 +78,7 @@ impl World {
         self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
     }
 
-    /// Sometimes restarts a node that stores the cursor of a transfer, just before or after that is on disk.
+    /// Sometimes crashes a node just before or after its transfer cursor becomes durable.
     pub(crate) fn interrupt_transfer(&mut self, node: usize) {
         if self.faults_on && self.options.classes.crash && self.ring_fault_rng.chance(150_000) {
             let after = self.ring_fault_rng.between(0, 30 * MS);

@@ -1,4 +1,4 @@
-//! The small cluster: its states, its steps, and what must hold in every state.
+//! The model of a four-node cluster: its states, transitions and invariants.
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
@@ -23,10 +23,10 @@ const QUORUM: u32 = 2;
 /// from another node.
 const WRITE_TAG: u8 = 0;
 const RECEIVE_TAG: u8 = 1;
-/// Most writes in one history.
+/// The maximum number of writes in one history.
 const WRITES_MAX: usize = 6;
 
-/// A broken promise.
+/// The invariants that a state can violate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ViolationKind {
     /// An acknowledged write is lost.
@@ -168,8 +168,8 @@ impl ModelState {
         self.nodes[node].latest != self.nodes[node].durable
     }
 
-    /// Applies a step to this state. Returns false if it changed no replica, so that no promise can be
-    /// broken.
+    /// Applies a step to this state. Returns false if no replica changed, so that the invariants need no
+    /// check.
     pub(super) fn apply(
         &mut self,
         setting: &SearchParams<'_>,
@@ -316,7 +316,7 @@ impl ModelState {
         made.is_some()
     }
 
-    /// Merges the key's state `sent` into the state of node `at`. Returns false if the node refuses it.
+    /// Merges the key's state `sent` into the state of node `at`. Returns false if the node rejects it.
     fn receive(
         &mut self,
         setting: &SearchParams<'_>,
@@ -386,7 +386,7 @@ impl ModelState {
         }
     }
 
-    /// Returns the promise that is broken in this state, if any.
+    /// Returns the invariant that this state violates, if any.
     pub(super) fn violation(
         &self,
         setting: &SearchParams<'_>,
@@ -431,8 +431,7 @@ fn uuid(node: usize) -> NodeUuid {
     NodeUuid::new(node as u128 + 1)
 }
 
-/// Returns a node's generator of dots, which continues after the dot epochs (actor ids) that its process has
-/// used.
+/// Rebuilds a node's dot allocator, skipping the actor epochs that its process has already used.
 fn dot_allocator(at: usize, node: ModelNode) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(uuid(at), node.boot_epoch.into(), u64::MAX);
     for _ in node.boot_epoch..node.next_epoch {
@@ -462,8 +461,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
     }
 }
 
-/// Returns the rule that requires the node to start a new dot epoch (actor id) for this write, if any. Skips
-/// the rules that the search leaves out.
+/// Returns the enabled rule that requires a new actor epoch for this write, if any.
 fn new_epoch_rule(
     setting: &SearchParams<'_>,
     at: usize,

@@ -8,12 +8,12 @@ use super::{
     version_set_pool::{Pool, PrehashedSet},
 };
 
-/// A broken promise, and a shortest history that leads to it.
+/// A violated guarantee, and a shortest history that leads to the violation.
 #[derive(Debug)]
 pub struct Counterexample {
     /// The name of the violated guarantee.
     pub guarantee: &'static str,
-    /// The steps that lead to the broken promise.
+    /// The steps from the initial state to the violation.
     pub steps: Vec<ModelStep>,
 }
 
@@ -39,7 +39,7 @@ pub struct SearchReport {
 }
 
 impl SearchReport {
-    /// Returns the first broken promise of any kind.
+    /// Returns the first violation of any kind.
     #[must_use]
     pub fn violation(&self) -> Option<&Counterexample> {
         let other = self.dot_reused.as_ref().or(self.applied_twice.as_ref());
@@ -137,7 +137,7 @@ impl Explorer<'_> {
                     }
                 }
                 if keep {
-                    let index = u32::try_from(self.predecessors.len()).expect("memory ends first");
+                    let index = u32::try_from(self.predecessors.len()).expect("fewer than 2^32 states");
                     self.predecessors.push((*origin, *action));
                     next.push((index, after));
                 }
@@ -149,7 +149,7 @@ impl Explorer<'_> {
     fn record(&mut self, violation: ViolationKind, origin: u32, action: ModelStep) {
         let (slot, guarantee) = match violation {
             ViolationKind::LostWrite => (&mut self.report.lost_write, "acknowledged write lost"),
-            ViolationKind::DotReused => (&mut self.report.dot_reused, "dot minted twice"),
+            ViolationKind::DotReused => (&mut self.report.dot_reused, "dot reused"),
             ViolationKind::AppliedTwice => {
                 (&mut self.report.applied_twice, "request applied twice")
             }

@@ -1,19 +1,17 @@
-//! Searches every history of a key that is deleted and garbage-collected: no deleted value comes
-//! back, and no other value is lost.
+//! Model-checks the deletion and garbage collection (GC) of a key: no deleted value may be resurrected, and
+//! no other value may be lost.
 //!
-//! The model has two owners, and a member that owns nothing but may hold a hint and read for a
-//! client. States are the product's version sets, merged and minted by the product's own rules; the
-//! agreement is a model of its rules. A message may arrive at any later time, any number of times,
-//! or never. A read in progress may repair an owner at any time. There is one round of garbage
-//! collection, which either owner may start at any time. The number of states is finite, and all
-//! are searched.
+//! The model has two owners, and one non-owner that may hold a hint and coordinate a read. It uses the
+//! production code for version sets, merging and dot allocation; only the GC protocol is abstracted. A
+//! message may arrive at any later time, any number of times, or never. A read in progress may repair an
+//! owner at any time. Either owner may start the single GC round at any time. The state space is finite, and
+//! is searched completely.
 //!
-//! The *fence* is the point at which members raise their GC epoch. Members that own nothing are
-//! fenced too. No node accepts what they sent before the fence, but a hint that they kept would count
-//! as new after it, so they must hold none.
+//! The *fence* is the point at which members, including non-owners, raise their GC epoch. Nodes then reject
+//! records sent before the fence. A stored hint would be delivered under the new epoch, so members must hold
+//! no hints when they are fenced.
 //!
-//! Without any one of the rules, a deleted value comes back in some history, or a value that nobody
-//! deleted is lost. So each rule is needed.
+//! Every rule is necessary: without it, some history resurrects a deleted value or loses a live one.
 
 use std::{
     fmt,
@@ -38,25 +36,23 @@ const MESSAGES: usize = 1;
 /// The rules of garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GcRule {
-    /// An owner agrees to the collection only if it holds exactly the proposed state.
+    /// An owner votes for the purge only if it holds exactly the proposed state.
     SameState,
-    /// All owners must agree to the collection.
+    /// All owners must vote for the purge.
     AllOwners,
-    /// A member that holds a hint does not agree to the collection.
+    /// A member that holds a hint does not confirm the fence.
     NoHints,
-    /// Nodes refuse records that were read before the fence. The fence is the step of a garbage collection in
-    /// which every member raises its GC epoch.
+    /// Nodes reject records that were read before the fence, the step in which every member raises its GC
+    /// epoch.
     Fence,
-    /// Members begin to refuse old in-flight records (they raise their GC epoch) only after all
-    /// replicas have agreed to the garbage collection.
+    /// Members raise their GC epoch only after all owners have voted for the purge.
     FenceAfterVotes,
-    /// A record that an operation sends is dated by the operation's start, not its end. So the record is
-    /// refused if a garbage collection began in between.
+    /// A read repair carries the GC epoch from the start of its read, so it is rejected if a fence has
+    /// intervened.
     EpochFromReadStart,
-    /// A read also ignores replicas' answers that date from before its node began to refuse old records for a
-    /// garbage collection.
+    /// A read ignores responses with a lower GC epoch than its coordinator's.
     FenceResponses,
-    /// A replica deletes its record only if the record is unchanged since all replicas agreed to collect it.
+    /// A replica purges its record only if the record is unchanged since the vote.
     SameAtCommit,
 }
 
@@ -97,15 +93,14 @@ pub enum GcStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct GcNode {
     store: PoolId,
-    /// How many times the node has started a new dot epoch, that is, a new actor id in the key's version
-    /// vector.
+    /// The number of actor epochs that the node has allocated.
     epochs: u8,
     fenced: bool,
 }
 
 impl GcNode {
     /// Stores the key's new state at this node, if a step produced one. The flag in `made` says whether the
-    /// step started a new dot epoch.
+    /// step started a new actor epoch.
     fn store_result(&mut self, made: Option<(PoolId, bool)>) {
         if let Some((id, epoch)) = made {
             self.store = id;
@@ -114,8 +109,7 @@ impl GcNode {
     }
 }
 
-/// A key's state in a message, and whether it was read after the sender's fence: the garbage collection step
-/// from which older states are refused.
+/// A key's state in a message, and whether the sender read it after raising its GC epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct SentState {
     state: PoolId,
@@ -126,7 +120,7 @@ struct SentState {
 struct GcState {
     nodes: [GcNode; NODES],
     messages: [SentState; MESSAGES],
-    /// The node that reads, plus one; zero if no read is in progress.
+    /// The index of the read's coordinator plus one, or zero if no read is in progress.
     reader: u8,
     read: SentState,
     response: SentState,
@@ -134,8 +128,7 @@ struct GcState {
     writes: u8,
     /// The set of writes that are puts, not deletes.
     values: WriteSet,
-    /// The pool id of the key's state that is proposed for garbage collection; zero before the collection
-    /// starts.
+    /// The pool id of the state that is proposed for purging; zero before the GC round starts.
     proposed: PoolId,
     yes_votes: u8,
     committed: u8,
@@ -150,7 +143,7 @@ pub struct GcResult {
     pub states: usize,
     /// The wall time that the search took, in seconds.
     pub seconds: f64,
-    /// A shortest history that breaks a promise, with that promise.
+    /// The violated guarantee, and a shortest history that violates it.
     pub violation: Option<(&'static str, Vec<GcStep>)>,
 }
 
@@ -178,7 +171,7 @@ struct GcSearch {
 ///
 /// # Panics
 ///
-/// If there are more than four thousand million states.
+/// If there are more than `u32::MAX` states.
 #[must_use]
 pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
     let begun = Instant::now();
@@ -204,7 +197,7 @@ pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
                 continue;
             }
             states.push(next);
-            origins.push((u32::try_from(at).expect("memory ends first"), step));
+            origins.push((u32::try_from(at).expect("fewer than 2^32 states"), step));
             let back = search
                 .is_resurrected(&next)
                 .then_some("a deleted value is back");
@@ -261,8 +254,8 @@ impl GcSearch {
         if state.reader == 0 {
             steps.extend((0..3).map(|node| GcStep::BeginRead { node }));
         } else {
-            // A read restarts when its node passes the fence, the garbage collection step from which older
-            // states are refused. It may still receive answers to its earlier requests.
+            // A read restarts when its coordinator raises its GC epoch. Responses to its earlier requests may
+            // still arrive.
             let node = state.reader - 1;
             if state.nodes[usize::from(node)].fenced && !state.read.after_fence {
                 steps.push(GcStep::BeginRead { node });
@@ -463,7 +456,7 @@ impl GcSearch {
         state != 0 && self.live_writes(state) == 0
     }
 
-    /// Returns whether a deleted record had a live value that no other node holds.
+    /// Describes the violation if a purged record had a live value that no other node holds.
     fn lost_value(&self, state: &GcState, gone: PoolId) -> Option<&'static str> {
         let stored = state.nodes.iter().map(|node| self.live_writes(node.store));
         let elsewhere = stored.fold(0, |all, live| all | live);
@@ -487,7 +480,7 @@ impl GcState {
     }
 }
 
-/// Returns the generator of dots for a node that has already started `used` dot epochs (actor ids).
+/// Returns the dot allocator of a node that has already allocated `used` actor epochs.
 fn dot_allocator(node: u8, used: u8) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {

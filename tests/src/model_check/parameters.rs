@@ -11,7 +11,7 @@ pub enum TimestampChoice {
     None,
     /// The time when the request was first sent, which is the same at every coordinator.
     RequestTime,
-    /// The time of execution. Then a late request wins over writes that have replaced it.
+    /// The time of execution, which lets a late retry win over writes that have replaced it.
     ExecutionTime,
 }
 
@@ -34,8 +34,8 @@ pub struct FaultFamily {
     pub timestamps: TimestampChoice,
     /// The most writes in one history.
     pub writes: u8,
-    /// How many steps less deep than requested these faults are searched, so that they do not take most of
-    /// the time.
+    /// Subtracted from the requested depth, so that families with many states do not dominate the running
+    /// time.
     pub depth_reduction: usize,
 }
 
@@ -121,9 +121,9 @@ pub(super) struct SearchParams<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are node, client and write numbers")]
 pub enum ModelStep {
-    /// A client writes without a context. The write is on disk at once.
+    /// A client writes without a context. The coordinator syncs immediately.
     BlindPut { node: u8 },
-    /// A client writes with the context that it read last. The write is on disk at once.
+    /// A client writes with the context that it read last. The coordinator syncs immediately.
     Put { client: u8, node: u8 },
     /// A client writes without a context. The write is not yet on the coordinator's disk.
     BlindPutUnsynced { node: u8 },
@@ -133,8 +133,8 @@ pub enum ModelStep {
     Retry { write: u8, node: u8 },
     /// A client reads one node.
     Get { client: u8, node: u8 },
-    /// A client takes its causal context from the answer to a write. That context covers all that the
-    /// coordinator holds, including versions that are not on its disk yet.
+    /// A client takes its causal context from a write response. That context covers all of the coordinator's
+    /// versions, including unsynced ones.
     TakeWriteContext { client: u8, node: u8 },
     /// A node sends its state to another, which merges it and syncs.
     Replicate { from: u8, to: u8 },
@@ -165,7 +165,7 @@ impl fmt::Display for ModelStep {
             Self::Retry { write, node } => write!(f, "v{write} repeated at {}", name(node)),
             Self::Get { client, node } => write!(f, "c{client} gets at {}", name(node)),
             Self::TakeWriteContext { client, node } => {
-                write!(f, "c{client} is answered by {}", name(node))
+                write!(f, "c{client} gets a write context from {}", name(node))
             }
             Self::Replicate { from, to } => write!(f, "{} -> {}", name(from), name(to)),
             Self::HandOff { to } => write!(f, "F hands off to {} and drops", name(to)),

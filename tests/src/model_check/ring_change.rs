@@ -1,18 +1,17 @@
-//! Searches every history of a key whose owners change: no acknowledged write is lost (P1) or
-//! missed by a quorum read (P3), even if nodes are slow, outdated, or stop for ever.
+//! Model-checks a change of a key's owners: no acknowledged write is lost (P1) or missed by a quorum read
+//! (P3), even if nodes are slow, have an outdated ring, or stop permanently.
 //!
-//! This is a model of the rules, not of the code. There are three old owners, of which one or two
-//! are replaced. One write is enough, because writes do not affect each other here. Its coordinator
-//! may know any ring so far, and learn newer ones at any time. Each node adopts each ring at its
-//! own time. The change is committed step by step, or aborted. Lost messages and dead processes are
-//! steps that are never taken. One node may lose its disk. Then it answers no reads and sends no
-//! data, and an acknowledged write must survive if another node that confirmed it kept its disk. A
-//! read is tried in every state, with every ring. The number of states is finite, and all are
-//! searched.
+//! This models the protocol, not the code. One or two of three owners are replaced. One write suffices,
+//! because writes are independent here. Its coordinator may start with any ring agreed so far, and every node
+//! adopts newer rings at arbitrary times. The change is committed phase by phase, or aborted. Lost messages
+//! and dead processes correspond to steps that are never taken. One node may lose its disk, after which it
+//! serves no reads or transfers; an acknowledged write must survive if another node that confirmed it kept
+//! its disk. A read is tried in every state, with every ring. The state space is finite, and is searched
+//! completely.
 //!
-//! Without any one of the rules, some history breaks a promise. So each rule is needed. The code
-//! also waits until all nodes concerned have adopted a change before reads ask the new owners. A
-//! single key does not need that, so the model leaves it out and covers more histories.
+//! Every rule is necessary: without it, some history violates a guarantee. The code also waits for all
+//! participants to adopt a change before reads switch to the new owners. A single key does not need that, so
+//! the model omits it and covers more histories.
 
 use std::{
     fmt,
@@ -38,7 +37,7 @@ type NodeSet = u8;
 /// The rules of a ring change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransitionRule {
-    /// A replica refuses requests of a ring older than its own.
+    /// A replica rejects requests made under an older ring than its own.
     Fencing,
     /// A key's new replica copies the data of N - W + 1 old replicas, so that it gets every acknowledged
     /// write.
@@ -47,11 +46,11 @@ pub enum TransitionRule {
     PullFromAdopted,
     /// While both rings are in force, a write needs a quorum in each.
     TwoQuorums,
-    /// The change ends only when N - R + 1 old owners know that reads ask the new owners.
+    /// The change ends only when N - R + 1 old owners know that reads have switched to the new owners.
     AwaitReaders,
     /// A former owner deletes its record only after the change has ended.
     DeleteLast,
-    /// A former owner deletes its record only when every owner has its contents.
+    /// A former owner deletes its record only when every current owner has a copy.
     DeliverFirst,
     /// A node remembers the ring that it has adopted when it restarts.
     DurableAdoption,
@@ -74,7 +73,7 @@ impl TransitionRule {
 /// The parameters of one search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerChange {
-    /// Replicas that must answer a read.
+    /// Replicas that must respond to a read.
     pub r: u32,
     /// Replicas that must confirm a write.
     pub w: u32,
@@ -132,7 +131,7 @@ pub struct TransitionResult {
     pub states: usize,
     /// The wall time that the search took, in seconds.
     pub seconds: f64,
-    /// A shortest history that breaks a promise, with that promise.
+    /// The violated guarantee, and a shortest history that violates it.
     pub violation: Option<(&'static str, Vec<TransitionStep>)>,
 }
 
@@ -172,7 +171,7 @@ impl OwnerChange {
     ///
     /// # Panics
     ///
-    /// If there are more than four thousand million states.
+    /// If there are more than `u32::MAX` states.
     #[must_use]
     pub fn search(&self) -> TransitionResult {
         let begun = Instant::now();
@@ -198,7 +197,7 @@ impl OwnerChange {
                     continue;
                 }
                 states.push(next);
-                origins.push((u32::try_from(at).expect("memory ends first"), step));
+                origins.push((u32::try_from(at).expect("fewer than 2^32 states"), step));
                 if let Some(problem) = self.check(&next) {
                     violation = Some((problem, trace_back(&origins)));
                     break;
@@ -307,7 +306,7 @@ impl OwnerChange {
         self.deliveries(state, steps);
     }
 
-    /// A former owner sends its record to the owners that lack it.
+    /// Adds the handoff steps, in which a former owner sends its record to an owner that lacks it.
     fn deliveries(&self, state: &TransitionState, steps: &mut Vec<TransitionStep>) {
         let last = self.final_owners(state);
         let over = if state.aborted { SWITCHED } else { SETTLED };

@@ -1,8 +1,7 @@
-//! Stores every distinct version set once.
+//! Interns version sets, and memoizes the operations on them.
 //!
-//! Histories share nearly all their version sets. A state refers to them by number, so states are small,
-//! comparable and cheap to copy. Histories also repeat what is done with version sets. Such an operation
-//! depends only on the arguments, so each result is computed once.
+//! Histories share nearly all their version sets. Referring to them by id keeps states small, comparable and
+//! cheap to copy. The operations are pure and often repeated, so each result is computed only once.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,8 +17,7 @@ use quorate_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Marks a cached result as that of a merge. Other tags mark the results of a node's write, or of its
-/// receiving a state.
+/// The cache key tag for merges. Coordinating a write and receiving a state use other tags.
 const MERGE_TAG: u8 = u8::MAX;
 
 /// A set of writes as a bit mask: bit i stands for write number i.
@@ -40,7 +38,7 @@ pub(super) struct PoolEntry {
 }
 
 /// The result of a step: the key's new versions and version vector, the writes that they include, and
-/// whether the node started a new dot epoch (actor id).
+/// whether the node started a new actor epoch.
 pub(super) type StepResult = (VersionSet, WriteSet, bool);
 
 /// A map whose keys are hashes already.
@@ -106,7 +104,7 @@ impl Pool {
         let record = Record::of(version_set);
         let bytes = format::encode(&RecordKey::first(0), &record);
         let hash = xxh3_128(&bytes) ^ u128::from(writes);
-        let next = PoolId::try_from(self.entries.len() + 1).expect("memory ends before ids do");
+        let next = PoolId::try_from(self.entries.len() + 1).expect("fewer than 2^32 entries");
         let id = *self.ids.entry(hash).or_insert(next);
         if id == next {
             let mut live = 0;

@@ -1,4 +1,4 @@
-//! A judge is one test that may find a mutant: a scenario or a seed.
+//! Runs detectors: the scenarios and simulator seeds that may fail because of a mutant.
 
 use std::{
     fmt, io,
@@ -21,7 +21,7 @@ pub enum Detector {
     Seed {
         /// The seed, which decides the options of the run.
         seed: u64,
-        /// Varies the random choices of the run; see [`Plan::variant`](crate::run::replay::Plan::variant).
+        /// Varies the random choices of the run; see [`crate::run::replay::RunSpec::variant`].
         variant: u64,
     },
 }
@@ -34,7 +34,7 @@ impl Detector {
     }
 }
 
-/// Names a test without its module, so that the name survives a move of the test.
+/// Omits a test's module path, so that recorded results stay valid when the test moves.
 impl fmt::Display for Detector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -74,8 +74,8 @@ impl TestBinaries {
             .collect())
     }
 
-    /// Runs one test (`detector`) with the named mutant switched on; an empty name switches none on. `limit` is
-    /// CPU time, so a busy machine does not make the test fail.
+    /// Runs `detector` with the named mutant enabled, or with none if the name is empty. `limit` is CPU time,
+    /// so a busy machine does not make the test fail.
     pub(super) fn run(
         &self,
         detector: &Detector,

@@ -1,7 +1,7 @@
 //! The file format of mutants: what a mutant breaks, and which source lines it replaces with what.
 //!
 //! ```text
-//! # Breaks: a node goes on under an epoch of an earlier process
+//! # Breaks: a node reuses an actor epoch of an earlier process
 //! # Promise: P1
 //! FILE node/core/src/model/versions/actor_rules.rs
 //! FIND in fn restart
@@ -11,9 +11,9 @@
 //! END
 //! ```
 //!
-//! The lines to find must occur in the function exactly once, in any formatting. Unlike a diff, this
-//! survives most refactorings, and a test names the mutants that do not. Of the lines that begin with `#`,
-//! these are read:
+//! The lines to find must occur exactly once in the function, ignoring formatting. Unlike a diff, this
+//! survives most refactorings, and a test reports the mutants that no longer apply. These header lines are
+//! recognized:
 //!
 //! - `# Breaks: TEXT` goes into the table of results.
 //! - `# Needs: sites` marks a mutant that shows only with several sites.
@@ -22,7 +22,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
-/// The variable of the environment that switches a mutant on, by its name.
+/// The environment variable that names the mutant to enable.
 pub const MUTANT_ENV_VAR: &str = "QUORATE_MUTANT";
 
 /// A hand-written bug that is inserted into a copy of the sources, to check that the tests find it.
@@ -32,9 +32,9 @@ pub struct Mutant {
     pub name: String,
     /// What the mutant breaks, in a few words.
     pub description: String,
-    /// True if only runs with sites can show the mutant.
+    /// True if only multi-site runs can detect the mutant.
     pub needs_sites: bool,
-    /// The shell command that must fail with the mutant; none if the simulator runs the faulty code.
+    /// The shell command that must fail with the mutant; `None` if the simulator runs the faulty code.
     pub test: Option<String>,
     /// The source lines that the mutant replaces.
     pub edits: Vec<Edit>,
@@ -159,7 +159,7 @@ impl Mutant {
         Ok(mutant)
     }
 
-    /// Returns true if [`MUTANT_ENV_VAR`] turns the mutant on. Any other mutant is on as soon as it is inserted.
+    /// Returns whether [`MUTANT_ENV_VAR`] controls the mutant. Other mutants are always active once inserted.
     #[must_use]
     pub fn has_switch(&self) -> bool {
         self.edits.iter().all(|edit| edit.function.is_some())

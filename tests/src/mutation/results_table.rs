@@ -1,4 +1,4 @@
-//! The table in `tests/mutants/README.md`, which says for each mutant what found it last.
+//! The table in `tests/mutants/README.md`, which records the test that last detected each mutant.
 
 use std::{
     collections::BTreeMap,

@@ -1,11 +1,10 @@
-//! For each mutant in `tests/mutants`, searches for a *judge* (a scenario or a simulator seed)
-//! that fails with it.
+//! For each mutant in `tests/mutants`, searches for a *detector*: a scenario or simulator seed that fails
+//! with it.
 //!
-//! The search begins with the judge that found the mutant last time, which the table of results names. If
-//! that is a seed, its variants come next: a change of the product changes the course of a run, but the
-//! seed's options still suit the mutant. Seeds from 0 on follow, then the scenarios. A
-//! mutant that needs sites gets the seeds with sites instead, and the scenarios of sites before all other
-//! tests. Each result is written to the table at once.
+//! The search starts with the detector recorded in the results table. If that is a seed, its variants come
+//! next: code changes alter the course of a run, but the seed's options still suit the mutant. Then come the
+//! seeds from 0 upwards, and finally the scenarios. A mutant that needs sites gets multi-site seeds instead,
+//! and multi-site scenarios before the others. Each result is written to the table immediately.
 //!
 //! A mutant that names its own test command needs no search: that command must fail with it.
 
@@ -69,8 +68,8 @@ struct MutantSearch<'a, Say> {
     detectors: Mutex<Vec<Detector>>,
 }
 
-/// Inserts the mutants and searches for each. Calls `print` with each result. Returns true if all mutants were
-/// found, and no test failed without a mutant.
+/// Inserts the mutants and searches for a detector of each, calling `print` with each result. Returns true if
+/// all mutants were detected, and no test failed without a mutant.
 ///
 /// # Errors
 ///
@@ -97,8 +96,8 @@ pub fn run_mutants(
     Ok(search_with(programs, table, &simulated, options, print)? && all_failed)
 }
 
-/// Writes the copy of the sources. It has all mutants with a switch, so that another selection needs no new
-/// build. `unswitched` adds one mutant that is always on.
+/// Writes the mutated copy of the sources. It includes all switchable mutants, so that selecting others needs
+/// no rebuild. `unswitched` adds one mutant that is always active.
 ///
 /// # Errors
 ///
@@ -294,8 +293,7 @@ fn ordered_detectors(
     detectors
 }
 
-/// Returns a short description of why a test failed: the guarantee that its output reports as broken, or else
-/// how the process ended.
+/// Summarizes why a test failed: the violated guarantee in its output, or else how the process ended.
 fn describe_failure(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stdout);
     let violation = text.lines().find_map(|line| line.split_once(" broken at "));

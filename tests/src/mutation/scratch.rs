@@ -75,7 +75,7 @@ impl ScratchWorkspace {
     ///
     /// # Errors
     ///
-    /// If the compiler of Rust or TypeScript fails: then no test has seen the mutant.
+    /// If Rust or TypeScript compilation fails, which must not count as detecting the mutant.
     pub fn passes(&self, command: &str, mutant_name: &str) -> Result<bool, MutationError> {
         let output = Command::new("sh")
             .args(["-c", &format!("exec 2>&1; {command}")])
@@ -91,7 +91,7 @@ impl ScratchWorkspace {
         Ok(output.status.success())
     }
 
-    /// Runs a command of cargo that builds one program. Returns the path of that program.
+    /// Runs a cargo command that builds one executable, and returns the executable's path.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@ use quorate_wire::TermKind;
 use super::{DirFaults, Options};
 use crate::world::rng::Rng;
 
-/// The ttls that counters get, in milliseconds; zero is none.
+/// The possible TTLs of the counter bucket, in milliseconds. Zero means no expiry.
 pub(crate) const COUNTER_TTLS_MS: [u64; 6] = [0, 0, 1_000, 3_000, 6_000, 12_000];
 
 /// Which kinds of data the clients of a run use.
@@ -20,30 +20,30 @@ pub struct DataOptions {
     pub collections: usize,
     /// True if values are JSON, and an operator creates and drops an index on them.
     pub indexed: bool,
-    /// What that index holds.
+    /// Whether the index holds text or numbers.
     pub term_kind: TermKind,
-    /// True if further clients use counters and sets.
+    /// Whether the run has clients of counters and sets.
     pub counters: bool,
-    /// The first ttl of the counters, in milliseconds; zero is none.
+    /// The initial TTL of the counter bucket, in milliseconds. Zero means no expiry.
     pub counter_ttl_ms: u64,
-    /// True if an operator changes that ttl.
+    /// Whether an operator changes the counter bucket's TTL during the run.
     pub counter_ttl_changes: bool,
-    /// True if further clients use documents, and some strong keys are patched.
+    /// Whether the run has document clients. If so, some strong keys are patched too.
     pub documents: bool,
-    /// True if these documents are the items of collections.
+    /// Whether the document bucket is sorted, so that documents are items of collections.
     pub documents_sorted: bool,
-    /// True if further clients test expiry, renewals and conditions in a bucket of each mode.
+    /// Whether the run tests expiry, renewals and conditions in a bucket of each mode.
     pub expiring_keys: bool,
-    /// The ttl of those buckets, in milliseconds; zero is none.
+    /// The default TTL of the expiring-key buckets, in milliseconds. Zero means no expiry.
     pub expiring_ttl_ms: u64,
-    /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
+    /// The feed retention of the buckets, in milliseconds. Zero disables feeds and their consumers.
     pub feed_ms: u64,
     /// True if an operator turns the feed off and on.
     pub feed_toggles: bool,
 }
 
 impl Options {
-    /// True if the cluster's time is the true time, within the tolerance.
+    /// Returns whether cluster time stays correct, within the tolerance, despite this run's clock faults.
     pub(crate) const fn keeps_true_time(&self) -> bool {
         !(self.classes.clock && self.may_skew_clock(1))
     }
@@ -54,14 +54,14 @@ impl Options {
         {
             self.data.expiring_keys = true;
             self.data.expiring_ttl_ms = *Rng::new(self.seed, 0x11f0).pick(&[0, 0, 0, 6_000]);
-            // They take their share of the load from the main workload.
+            // Slow the main workload down to offset the additional load.
             self.workload.interval += self.workload.interval / 6;
         }
         self
     }
 
-    /// Draws the kinds of data. Pages, chunks and the lists of counters are often tiny, so that they end
-    /// often.
+    /// Draws the data types in use. The limits on query pages, anti-entropy subranges and remembered
+    /// increments are often tiny, so that runs reach them frequently.
     pub(super) fn with_data(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0939);
         self.data = DataOptions {
@@ -76,7 +76,7 @@ impl Options {
         limits.query_fetch_max = *rng.pick(&[1, 4, 16, limits.query_fetch_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
         limits.subrange_records = *rng.pick(&[2, 4, 16, limits.subrange_records]);
-        // Ring changes often cross the sizes 4 to 7.
+        // Use thresholds of 4 to 7 members, so that ring changes often alter the Merkle tree depth.
         let usual = limits.tree_depth_thresholds;
         limits.tree_depth_thresholds =
             *Rng::new(self.seed, 0xdee9).pick(&[usual, usual, [1, 1], [4, 6], [5, 7]]);

@@ -1,7 +1,7 @@
 //! Faults of whole data directories, which a caller may also request by name.
 
-/// Classes of fault that strike a whole data directory. Seeds draw all but `lying_disk`, which the
-/// product is not made to survive. A caller may request each by name.
+/// Fault classes that affect a whole data directory. Seeds draw all except `lying_disk`, which Quorate is not
+/// designed to survive. `--extras` enables each by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -46,7 +46,7 @@ impl DirFaults {
         on.collect::<Vec<_>>().join(",")
     }
 
-    /// Parses names separated by commas; none if a name is unknown.
+    /// Parses names separated by commas; `None` if a name is unknown.
     #[must_use]
     pub fn parse(names: &str) -> Option<Self> {
         let mut faults = Self::NONE;

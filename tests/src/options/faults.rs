@@ -1,4 +1,4 @@
-//! Draws the faults beyond the common ones, and the sizes at which nodes reach their limits.
+//! Draws the less common faults, and the nodes' resource limits.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Options {
         self
     }
 
-    /// Draws what loads the cluster: slow disks, narrow links, repeated writes and anti-entropy.
+    /// Draws the sources of load: slow disks, limited bandwidth, repeated writes and anti-entropy.
     pub(super) fn with_load(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0904);
         self.classes.brownout = rng.chance(250_000);
@@ -78,7 +78,7 @@ impl Options {
     /// In some runs, lowers the limit on the total bytes of a key's siblings so far that a few siblings reach
     /// it.
     pub(super) fn with_low_sibling_limit(mut self) -> Self {
-        // Lower the limit only in runs without huge values, ttls or reduced queue limits. The same limit also
+        // Lower the limit only in runs without huge values, TTLs or reduced queue limits. The same limit also
         // bounds how many expired values a node keeps, and by how much one record may overfill a queue.
         let usual = Limits::default();
         let fits = self.workload.huge_values == 0
@@ -111,7 +111,7 @@ impl Options {
         self
     }
 
-    /// In some runs, processes outlive their first reservation of actor epochs.
+    /// In some runs, processes exhaust their first reservation of actor epochs.
     pub(super) fn with_short_leases(mut self) -> Self {
         self.classes.short_epoch_lease =
             self.dir_faults == DirFaults::NONE && Rng::new(self.seed, 0x4e54).chance(250_000);
@@ -147,7 +147,7 @@ impl Options {
         self
     }
 
-    /// In half of the runs with ring changes, a node dies for good, unless another disk loses data.
+    /// In half of the runs with ring changes and no other data loss, a node dies permanently.
     pub(super) fn with_lost_nodes(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0932);
         let is_intact = self.dir_faults == DirFaults::NONE && !self.classes.corrupts_records();
@@ -164,7 +164,7 @@ impl Options {
 /// them all the time.
 fn limits(rng: &mut Rng) -> Limits {
     let mut limits = Limits::default();
-    // The record cache hides damage to the disk, so half of the runs have none.
+    // The record cache hides disk corruption, so disable it in half of the runs.
     if rng.chance(500_000) {
         limits.cache_bytes_max = 0;
     }

@@ -7,11 +7,11 @@ use quorate_core::model::limits::Limits;
 use super::{MS, Options};
 use crate::world::rng::Rng;
 
-/// In the runs of these seeds, four members already follow all rules of a large cluster.
+/// The seeds for which a cluster of four members already uses the protocols of a large cluster.
 const LARGE_CLUSTER_SEEDS: std::ops::Range<u64> = 1 << 39..super::sites::FIRST_SEED_WITH_SITES;
 
 impl Options {
-    /// In some runs, clients use a last-write-wins bucket, or write values with a ttl. Both depend on the
+    /// In some runs, clients use a last-write-wins bucket, or write values with a TTL. Both depend on the
     /// nodes' clocks.
     pub(super) fn with_timestamps(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0905);
@@ -31,7 +31,7 @@ impl Options {
         self
     }
 
-    /// In most runs, tombstones are garbage-collected: either when no client can retry any more, or at once.
+    /// In most runs, tombstones are purged: either after the last possible retry, or almost immediately.
     pub(super) fn with_gc(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0909);
         let kind = rng.below(10);
@@ -100,8 +100,7 @@ impl Options {
         self
     }
 
-    /// In many runs, replicas answer reads with digests (records without their values) even if the values are
-    /// small.
+    /// In many runs, replicas respond to reads with digests (records without values) even for small values.
     pub(super) fn with_digests(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0a5d);
         let usual = Limits::default().digest_threshold;
@@ -121,7 +120,7 @@ impl Options {
         self
     }
 
-    /// In some runs, nodes keep in touch with only a few members, as they do in a large cluster.
+    /// In some runs, each node has only a few gossip neighbours, as in a large cluster.
     pub(super) fn with_sparse_gossip(mut self) -> Self {
         if Rng::new(self.seed, 0x0c1c).chance(200_000) {
             self.gossip_circles = 1;
@@ -133,7 +132,7 @@ impl Options {
         self
     }
 
-    /// In half of the runs, clients create up to half of the keys with pages of writes.
+    /// In half of the runs, clients create up to half of the keys with write batches.
     pub(super) fn with_write_batches(mut self) -> Self {
         if Rng::new(self.seed, 0x0c79).chance(500_000) {
             self.workload.batch_keys =
@@ -155,8 +154,8 @@ impl Options {
         self
     }
 
-    /// Turns off retries of strong-key clients in runs that garbage-collect tombstones at once, because a
-    /// retry could find no trace of its first attempt.
+    /// Disables retries on strong keys in runs that purge tombstones almost immediately, because a retry
+    /// might find no trace of its first attempt.
     ///
     /// Such runs also get no Redis clients, because nodes retry Redis commands themselves. Tombstones still
     /// live for one request timeout, because nodes repeat a forwarded request until its deadline.

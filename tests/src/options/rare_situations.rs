@@ -1,4 +1,4 @@
-//! Narrows some runs to one situation that chance rarely produces.
+//! Specializes some runs for one situation that random faults rarely produce.
 //!
 //! Most of these functions switch off faults that were drawn before, because they would prevent the
 //! situation.
@@ -74,7 +74,7 @@ impl Options {
         self
     }
 
-    /// One node loses its data directory again and again, without other faults.
+    /// Makes one node lose its data directory repeatedly, and disables other faults.
     fn disk_loss(mut self, rng: &mut Rng) -> Self {
         self.classes = FaultClasses {
             disk_loss: true,
@@ -184,8 +184,8 @@ impl Options {
                 self.anti_entropy.interval = Duration::from_secs(4);
             }
             3 => {
-                // Switch the record cache off, because a node notices damage only when it reads the record
-                // from the disk.
+                // Disable the record cache, because a node only detects corruption when it reads the record
+                // from disk.
                 self.limits.cache_bytes_max = 0;
                 self.strong.corruption = *rng.pick(&[5_000, 30_000, 100_000]);
                 self.strong.interval = self.strong.interval.max(5 * MS);
@@ -200,8 +200,8 @@ impl Options {
         self
     }
 
-    /// Makes clients delete strong keys often, and nodes garbage-collect the tombstones at once. A late
-    /// retry would count as a new operation, so clients make one attempt only.
+    /// Makes clients delete strong keys often, and nodes purge the tombstones quickly. A late retry would
+    /// count as a new operation, so clients do not retry.
     fn with_strong_key_gc(&mut self, rng: &mut Rng) {
         *self = self.clone().gc_at_once(rng);
         self.limits.tombstone_age = Duration::from_millis(500);
@@ -218,8 +218,8 @@ impl Options {
         };
     }
 
-    /// In many runs, strong clients wait so long that their requests must succeed. In some of those with
-    /// fast and reliable links, the ring changes all the time, and little else goes wrong.
+    /// In many runs, strong requests get a timeout long enough for the oracle to require success. Some of
+    /// these runs, if their links are fast and reliable, have continuous ring changes and few other faults.
     pub(super) fn with_long_strong_timeouts(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0931);
         // Runs that garbage-collect tombstones early need a short timeout, or retries would outlast them.

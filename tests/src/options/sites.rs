@@ -1,11 +1,11 @@
-//! Draws the sites of a run, and where its buckets lie.
+//! Draws the sites of a run, and the placements of its buckets.
 
 use quorate_ring::Phase;
 
 use super::{DirFaults, LossTiming, MS, Options};
 use crate::world::rng::Rng;
 
-/// The seeds from this one on have placements, and most of them several sites.
+/// The lowest seed whose run uses placements. Most runs from this seed upwards have several sites.
 pub const FIRST_SEED_WITH_SITES: u64 = 1 << 40;
 /// The names of the sites.
 pub const SITES: [&str; 3] = ["eu", "us", "ch"];
@@ -16,31 +16,31 @@ pub const STRONG_PLACEMENT: &str = "votes";
 /// The name of the bucket with uneven quorums, and of its placement.
 pub const OVERLAP_BUCKET: &str = "overlap";
 
-/// The sites of a run. By default it has one, and its buckets have only an n.
+/// The sites of a run. By default there is one site, and buckets specify N instead of a placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteOptions {
     /// The site of each node, spare ones included, as an index of [`SITES`]. Empty by default.
     pub node_sites: Vec<usize>,
     /// The number of zones, to which the nodes are assigned in turn. Zero puts all into the default zone.
     pub zones: usize,
-    /// The counts of [`PLACEMENT`] at the start, such as `eu=3,us=3`.
+    /// The initial replica counts of [`PLACEMENT`], such as `eu=3,us=3`.
     pub counts: String,
-    /// The counts of [`STRONG_PLACEMENT`] at the start.
+    /// The initial replica counts of [`STRONG_PLACEMENT`].
     pub strong_counts: String,
-    /// The counts of up to two more strong buckets, whose home sites may be lost. Each has a placement of its
-    /// own name.
+    /// The replica counts of up to two more strong buckets, whose home sites may be lost. Each bucket has a
+    /// placement with the same name.
     pub home_site_counts: Vec<String>,
     /// How much longer a message takes between two sites, in nanoseconds.
     pub delay: u64,
-    /// The sites whose nodes the clients ask. Empty if each request goes where a script sends it.
+    /// The sites to which clients send requests. Empty if a scenario chooses the target of each request.
     pub client_sites: Vec<usize>,
-    /// One get or write in so many asks for all sites; zero for none.
+    /// One in this many gets and writes requires a quorum in all sites. Zero means none.
     pub all_sites_one_in: u64,
     /// The mean time between two network partitions of a site, in nanoseconds; `None` if there are none.
     pub partition_interval: Option<u64>,
-    /// True if the operator gives a site other counts than three. Clients then take their bucket's quorums.
+    /// Whether a site may get a replica count other than three. Clients then use the bucket's quorums.
     pub changes_n: bool,
-    /// The R and the W of the bucket [`OVERLAP_BUCKET`] at the start, if it exists. Its n is R + W - 1.
+    /// The initial R and W of [`OVERLAP_BUCKET`], if it exists. Its N is R + W - 1.
     pub overlap_quorums: Option<(u8, u8)>,
     /// True if one node of the first site dies permanently, instead of a whole site. No node leaves that
     /// site, so it keeps at least three.
@@ -48,7 +48,7 @@ pub struct SiteOptions {
 }
 
 impl SiteOptions {
-    /// Returns sites with this many nodes each, which are numbered in that order.
+    /// Returns sites with `nodes_in[i]` nodes in site `i`. Nodes are numbered site by site.
     #[must_use]
     pub fn of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Self {
         let nodes = nodes_in
@@ -77,7 +77,7 @@ impl SiteOptions {
             .map_or(0, |at| self.client_sites[at])
     }
 
-    /// True if the operation with this number asks for all sites.
+    /// Returns whether the operation with this number requires a quorum in all sites.
     pub(crate) fn uses_all_sites(&self, number: usize) -> bool {
         (number as u64 / 3).checked_rem(self.all_sites_one_in) == Some(1)
     }
@@ -90,7 +90,7 @@ impl SiteOptions {
 }
 
 impl Options {
-    /// Spreads the nodes over sites, in the runs of the high seeds.
+    /// Distributes the nodes over sites, if the seed is at least [`FIRST_SEED_WITH_SITES`].
     pub(super) fn with_sites(mut self) -> Self {
         if self.seed < FIRST_SEED_WITH_SITES {
             return self;
@@ -137,17 +137,17 @@ impl Options {
             self.workload.primary_quorum = 0;
         }
         if sites.client_sites.len() > 1 {
-            // A condition sees only its own site.
+            // Preconditions are evaluated only against the local site.
             self.workload.conditional = 0;
         }
-        // These would leave a site with fewer nodes than replicas.
+        // These faults would leave a site with fewer nodes than replicas.
         self.node_loss = None;
         self.replaces_all_owners = false;
         self.sites = sites;
         self.with_lost_sites(nodes_in).with_overlap_bucket()
     }
 
-    /// Adds the bucket with uneven quorums if the ring changes. It may have one copy, so none may be lost.
+    /// Adds the quorum-overlap bucket to runs with ring changes. Its W may be 1, so no fault may lose data.
     fn with_overlap_bucket(mut self) -> Self {
         let keeps_copies = self.dir_faults == DirFaults::NONE
             && self.node_loss.is_none()
@@ -160,8 +160,8 @@ impl Options {
         self
     }
 
-    /// In half of the runs that have a site with less than half of the nodes, a site dies for good, unless a
-    /// disk loses data. In half of the other runs without data loss, one node of a larger site dies.
+    /// Adds permanent losses to runs without other data loss. Half of the runs with a minority site lose a
+    /// site. Half of the remaining runs lose one node of the first site, if it has more than three.
     fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
         let mut rng = Rng::new(self.seed, 0x0943);
         let is_intact = self.dir_faults == DirFaults::NONE
@@ -180,7 +180,8 @@ impl Options {
             self.ring_interval.get_or_insert(interval);
         }
         if loses_site {
-            // Each site has clients, so the lost one has writes to lose. The first of them is never lost.
+            // Give every site clients, so that the lost site has writes. The first client site always
+            // survives.
             self.sites.client_sites = (0..nodes_in.len()).collect();
             self.sites
                 .client_sites

@@ -1,8 +1,8 @@
 //! Draws the options of a *focused* run, as in swarm testing (Groce et al., ISSTA 2012).
 //!
-//! A mixed run spreads its operations over many features and keys, so several rare events seldom meet on one
-//! key. A focused run has one bucket mode, a few keys, a few features and two or three kinds of fault. All of
-//! them are drawn at random. Its TTLs, delays and outages derive from one time scale, so that they race.
+//! A mixed run spreads its operations over many features and keys, so rare events seldom coincide on one key.
+//! A focused run has one bucket mode, a few keys, a few features and two or three kinds of fault, all drawn
+//! at random. Its TTLs, delays and outages derive from one time scale, so that they race.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub struct Focus {
 /// time scale in nanoseconds.
 type WeightedFeature = (&'static str, usize, fn(&mut Options, &mut Rng, u64));
 
-/// The features of every mode.
+/// The features that apply to all bucket modes.
 const FEATURES: &[WeightedFeature] = &[
     ("ttl", 4, |run, _, scale| {
         run.workload.expiring = 500_000;
@@ -242,7 +242,7 @@ impl Options {
         run.disk.read_mean = *rng.pick(&[MS / 100, MS, 3 * MS]);
         run.disk.completion_delay_mean = *rng.pick(&[0, 0, MS, 5 * MS]);
         run.limits.cache_bytes_max = *rng.pick(&[0, Limits::default().cache_bytes_max]);
-        // Slow anti-entropy lets replicas differ for long enough to meet the next fault.
+        // Slow anti-entropy leaves replicas divergent until the next fault.
         let interval = *rng.pick(&[scale, 8_000 * MS]);
         run.anti_entropy.interval = Duration::from_nanos(interval.clamp(500 * MS, 8_000 * MS));
         run.anti_entropy.audit_pause = Duration::from_secs(8);
@@ -302,7 +302,7 @@ impl Options {
         self
     }
 
-    /// Enables `count` different ingredients, and returns their names.
+    /// Enables `count` distinct features, chosen by weight, and returns their names.
     fn enable_random(
         &mut self,
         features: &[WeightedFeature],
@@ -327,7 +327,7 @@ impl Options {
         self.ring_interval = Some((scale / 2).max(300 * MS));
     }
 
-    /// If the run collects garbage, sets the lowest tombstone age that outlasts all retries.
+    /// If the run purges tombstones, sets the lowest tombstone age that outlasts all retries.
     fn with_tombstone_age(mut self, rng: &mut Rng) -> Self {
         if !self.limits.tombstone_age.is_zero() {
             return self;

@@ -1,11 +1,11 @@
-//! Availability: a read is answered whenever R healthy replicas of its key are reachable from the node
-//! that was asked, and a write whenever W are. In a sloppy bucket, other nodes stand in for replicas
-//! that are dead or cut off; a read needs one replica. Three seconds after a fault, no request waits
-//! for such a replica any more. Only a replica may say that a key has no value.
+//! Availability: a read succeeds whenever the receiving node can reach R healthy replicas of the key, and a
+//! write whenever it can reach W. In a sloppy bucket, fallbacks substitute for dead or unreachable replicas,
+//! but a read still needs one replica. Three seconds after a fault, requests must no longer wait for an
+//! unreachable replica. Only a replica may report a key as absent.
 //!
-//! A node is *healthy* if its process runs, and its disk works and has room. It is *reachable* if
-//! messages arrive in both directions. `health` determines both. A refusal that names a limit counts as
-//! overload, not as a fault. A full disk is no such limit, because other nodes have room.
+//! A node is *healthy* if its process runs and its disk works and has free space. It is *reachable* if
+//! messages arrive in both directions. `health` tracks both. A rejection that names a limit counts as
+//! overload rather than unavailability, except for a full disk, because other nodes have space.
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 
@@ -34,7 +34,7 @@ impl NodeCount {
     }
 }
 
-/// Returns whether an error says that too few nodes answered, or that they had no space.
+/// Returns whether an error says that too few nodes responded, or that they had no space.
 #[must_use]
 pub fn is_unavailable(error: &ErrorBody) -> bool {
     let no_space = error.limit == Some(Limit::DiskFull);
@@ -63,16 +63,16 @@ pub fn check_not_stalled(node: &str, key: u32, began: u64, at: u64) -> CheckResu
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Checks that a read reports a key as absent only if a replica has answered.
+/// Checks that a read reports a key as absent only if a replica has responded.
 pub fn check_absence(key: u32, reply: &GetReply, at: u64) -> CheckResult {
     if !reply.siblings.is_empty() || reply.responded > reply.fallbacks {
         return Ok(());
     }
-    let detail = format!("key {key} is said to have no value, and no replica has answered");
+    let detail = format!("key {key} is reported absent, but no replica has responded");
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Checks that a request was refused only because too few nodes were healthy.
+/// Checks that a request was rejected only because too few nodes were healthy.
 pub fn check_rejection(
     node: &str,
     key: u32,
@@ -85,7 +85,7 @@ pub fn check_rejection(
         return Ok(());
     }
     let detail = format!(
-        "{node} refused a request for key {key} that needs {needed:?}, with {healthy:?}: {}: {}",
+        "{node} rejected a request for key {key} that needs {needed:?}, with {healthy:?}: {}: {}",
         error.code.as_str(),
         error.message
     );

@@ -1,8 +1,8 @@
-//! P6, W8: buckets have one history. What nodes answer about changes fits the order of the cluster
-//! configurations, and in the end every node knows the same buckets.
+//! P6, W8: bucket changes are totally ordered. Their responses must be consistent with the sequence of
+//! cluster configurations, and all nodes must end with the same buckets.
 //!
-//! Every requested change sets a bucket setting to a unique number, its *mark*, by which the oracle
-//! recognises the change.
+//! Every requested change sets `value_bytes_max` to a unique number, its *change id*, by which the oracle
+//! recognizes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,12 +28,12 @@ pub struct RequestedChange {
     pub after_epoch: u64,
 }
 
-/// The changes that were agreed on, and what nodes said about them.
+/// The agreed bucket changes, and the outcomes that nodes reported for them.
 #[derive(Debug, Default)]
 pub struct BucketOracle {
     current: BTreeMap<String, BucketInfo>,
-    /// Maps the unique number (mark) of each bucket change to the configuration epoch that contains the
-    /// change. Dropping a bucket leaves no mark, so `drop_epochs` lists those epochs by bucket name.
+    /// Maps each change id to the epoch of the configuration that applied it. A drop stores no change id, so
+    /// `drop_epochs` lists those epochs by bucket name.
     change_epochs: BTreeMap<u32, u64>,
     drop_epochs: BTreeMap<String, BTreeSet<u64>>,
     requests: BTreeMap<u32, RequestedChange>,
@@ -42,8 +42,8 @@ pub struct BucketOracle {
     epoch: u64,
 }
 
-/// Returns what only a client may change of a bucket. The cluster raises the floor by itself, and ring
-/// changes alter the counts of a placement, and with them the quorums.
+/// Returns the bucket settings that only clients change. Excludes the version floor, which rises
+/// automatically, and a placement's replica counts and quorums, which ring changes alter.
 fn settings(bucket: &BucketInfo) -> (BucketInfo, Option<String>) {
     let mut info = BucketInfo {
         version_floor: None,
@@ -86,7 +86,7 @@ impl BucketOracle {
     ///
     /// # Errors
     ///
-    /// If the configuration contains a change that nobody requested or that was refused, or changes a
+    /// If the configuration contains a change that nobody requested or that was rejected, or changes a
     /// fixed setting.
     pub fn record_config(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
         self.epoch = config.epoch.get();
@@ -113,7 +113,7 @@ impl BucketOracle {
         let name = match &changed[..] {
             [] => return Ok(()),
             [name] => name,
-            _ => return fail(format!("one decree changes {changed:?}")),
+            _ => return fail(format!("one configuration changes {changed:?}")),
         };
         let old = before.get(name);
         let new = self.current.get(name);
@@ -133,12 +133,12 @@ impl BucketOracle {
         };
         if requested.is_none_or(|requested| requested.name != *name || !fits(requested)) {
             return fail(format!(
-                "{old:?} became {new:?}, which was wanted by {requested:?}"
+                "{old:?} became {new:?}, but the request was {requested:?}"
             ));
         }
         let change_id = new.value_bytes_max;
         if self.rejected.contains(&change_id) {
-            return fail(format!("{new:?} is what a node said would not be"));
+            return fail(format!("{new:?} was applied despite its rejection"));
         }
         if old.is_some_and(|old| (old.n, &old.placed, old.mode) != (new.n, &new.placed, new.mode)) {
             return fail(format!(
@@ -179,7 +179,7 @@ impl BucketOracle {
         }
     }
 
-    /// Checks a node's refusal of the bucket change with the unique number `change_id`.
+    /// Checks a node's rejection of the bucket change with the unique number `change_id`.
     ///
     /// # Errors
     ///
@@ -194,7 +194,7 @@ impl BucketOracle {
             Some(epoch) => {
                 let requested = self.requests.get(&change_id);
                 let detail =
-                    format!("{requested:?} was refused ({code:?}) and made in epoch {epoch}");
+                    format!("{requested:?} was rejected ({code:?}) but applied in epoch {epoch}");
                 Err(Violation::new(GUARANTEE, at, detail))
             }
         }

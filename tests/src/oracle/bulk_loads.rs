@@ -1,8 +1,8 @@
-//! Bulk loads: nobody sees a half-loaded bucket, and no write is dropped without a trace.
+//! Bulk loads: no client sees a partially imported bucket, and no write is silently discarded.
 //!
-//! A read finds all keys of contents that were served, and not older ones than its node knows. Contents
-//! that a swap may delete take no write. No other contents vanish, unless an operator frees them. A swap
-//! causes no error that clients would not retry, and an abandoned load ends.
+//! A read must see a complete bucket generation that was served in its node's epoch or later. A generation
+//! that a swap may delete accepts no writes; others disappear only when an operator frees them. A swap causes
+//! only retryable errors, and an abandoned bulk load expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,21 +25,21 @@ use crate::{
     world::{World, clock::unix_ms, key_layout::TOKEN_SEED},
 };
 
-/// The bucket that is loaded.
+/// The bucket that receives bulk loads.
 pub(crate) const BUCKET: &str = "loaded";
-/// The keys that each load writes.
+/// The keys that each bulk load writes.
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 /// The key that ordinary clients write.
 pub(crate) const CLIENTS_KEY: &str = "w";
 pub(super) const GUARANTEE: &str = "bulk load";
-/// Clocks that are this close to the true time must agree with each other.
+/// A clock within this distance of true time counts as correct.
 const CLOCK_ERROR_MAX_MS: u64 = 100;
 
 /// The history of the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct BulkLoadOracle {
     by_epoch: BTreeMap<u64, Bucket>,
-    /// The contents that the operator has asked to free.
+    /// The bucket generations that the operator has requested to free.
     pub(crate) freed: BTreeSet<String>,
     /// The number of swaps and rollbacks.
     pub(crate) swap_count: u64,
@@ -52,12 +52,12 @@ pub(super) fn served_generation(bucket: &Bucket) -> String {
     generation_name(BUCKET, bucket.id.0)
 }
 
-/// Returns the number that a load of these contents writes to its keys.
+/// Returns the number that a bulk load writes to every key of this bucket generation.
 fn marker_value(generation: &str) -> u64 {
     1 + (xxh3_64(generation.as_bytes()) >> 32)
 }
 
-/// True if a value was loaded into the contents that `bucket` serves. A counter adds up repeated writes.
+/// Returns whether a value belongs to the served generation. Allows multiples, as counters sum repeats.
 fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
     let json: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
     let number = json.get("mark").unwrap_or(&json).as_u64();
@@ -66,7 +66,7 @@ fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
     })
 }
 
-/// True if a write to these contents would stay until an operator knows of it.
+/// Returns whether a write to this generation would be served, or retained and flagged as a late write.
 fn keeps_writes(bucket: &Bucket, generation: &str) -> bool {
     let is_marked = |kept: &KeptContents| kept.contents == generation && kept.may_have_late_writes;
     (served_generation(bucket) == generation
@@ -83,7 +83,7 @@ impl BulkLoadOracle {
         Some(&self.by_epoch.last_key_value()?.1.info)
     }
 
-    /// True if the bucket serves or retains the contents with this id.
+    /// Returns whether the bucket serves or retains the generation with this id.
     pub(super) fn retains(&self, id: u64) -> bool {
         let is_it = |kept: &KeptContents| kept.contents == generation_name(BUCKET, id);
         let newest = self.by_epoch.values().next_back();
@@ -94,7 +94,7 @@ impl BulkLoadOracle {
         self.bucket().is_some_and(|info| info.mode == Mode::Counter)
     }
 
-    /// Returns the value, or the increment, that identifies these contents.
+    /// Returns the value or increment that identifies this bucket generation.
     pub(crate) fn value_for(&self, generation: &str) -> Bytes {
         let mark = marker_value(generation);
         if self.has_counters() {
@@ -104,7 +104,7 @@ impl BulkLoadOracle {
         }
     }
 
-    /// Checks the newest configuration.
+    /// Records a new configuration, and checks that it discards no generation that must be retained.
     pub(crate) fn record_config(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
         let catalogue = Catalogue::from_bytes(&config.buckets).ok();
         let Some((bucket, catalogue)) =
@@ -138,12 +138,12 @@ impl BulkLoadOracle {
         Ok(())
     }
 
-    /// Forgets the successes so far.
+    /// Resets the successful read and write that `check_service` requires.
     pub(crate) const fn reset_service_check(&mut self) {
         (self.has_read, self.has_written) = (false, false);
     }
 
-    /// Checks that no load is open, and that a read and a write have succeeded.
+    /// Checks that no bulk load is open, and that a read and a write have succeeded.
     pub(crate) fn check_service(&self, at: u64) -> CheckResult {
         match self.bucket() {
             Some(info) if info.open_load().is_some() || !self.has_read || !self.has_written => {
@@ -161,13 +161,13 @@ impl BulkLoadOracle {
         self.by_epoch.range(epoch..).map(|(_, bucket)| bucket)
     }
 
-    /// True if the contents from before the first load were served in `epoch` or later.
+    /// Returns whether the bucket's initial, empty generation was served in `epoch` or later.
     fn may_be_empty(&self, epoch: u64) -> bool {
         let first = self.since(0).next().map(|bucket| bucket.id);
         self.since(epoch).any(|bucket| Some(bucket.id) == first)
     }
 
-    /// True if a write that was sent in `epoch`, and answered with `context`, leaves a trace.
+    /// Returns whether a write sent in `epoch` went to a generation that keeps it. `context` identifies it.
     fn is_write_retained(&self, epoch: u64, context: &[u8]) -> bool {
         let token = Token::of(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
         let has_responded = |bucket: &&Bucket| {
@@ -189,7 +189,7 @@ impl BulkLoadOracle {
 }
 
 impl World {
-    /// True if the right clocks are no majority in the ring. Only then may last-write-wins refuse all writes.
+    /// Returns whether at most half of the members have correct clocks. Only then may LWW reject all writes.
     fn lacks_correct_clocks(&self) -> bool {
         let time_ms = unix_ms(self.now).saturating_add_signed(self.options.wall_shift_ms);
         let config = self.rings.newest();
@@ -201,7 +201,7 @@ impl World {
         2 * right.count() <= config.ring.members().len()
     }
 
-    /// Checks the answer to a request that was sent in the epoch `newest`, to a node in the epoch `known`.
+    /// Checks the response to a request that was sent in the epoch `newest`, to a node in the epoch `known`.
     pub(crate) fn check_bulk_load(
         &mut self,
         known: u64,
@@ -250,8 +250,8 @@ impl World {
                 oracle.is_write_retained(newest, &reply.context)
             }
             (Request::Put(write), Response::Error(error)) if write.bucket == BUCKET => {
-                // Clocks stay wrong after the faults. A node looks at them only if no load stops the write.
-                // This excuses a refusal. No clock excuses an acknowledged write that leaves no trace.
+                // Clocks stay wrong after the faults. A clock error shows that no bulk load blocked the
+                // write, since that is checked first. Only rejections are exempt, never a lost write.
                 let lacks_time = matches!(
                     error.limit,
                     Some(Limit::ClocksCompared | Limit::ClockSkew | Limit::FutureDate)

@@ -1,6 +1,6 @@
-//! P2: concurrent writes become siblings, and a write with a context replaces exactly what the
-//! context covers. W1: a dot is minted once. W4: a key's version vector on a node shrinks only if all owners
-//! agree.
+//! P2: concurrent writes become siblings, and a write with a context replaces exactly the versions that the
+//! context covers. W1: each dot is allocated once. W4: a key's version vector on a node shrinks only if all
+//! owners agree.
 //!
 //! The durability oracle checks that nothing else is replaced: a version that disappears without
 //! being covered is lost. This oracle checks that covered versions do disappear, and that no dot is
@@ -24,7 +24,7 @@ pub struct CausalityOracle {
     shrinkable: BTreeSet<(usize, u32)>,
 }
 
-/// Records a dot that a node has minted, and checks that no other operation has the same dot.
+/// Records a dot that a node has allocated, and checks that no other operation has the same dot.
 pub fn check_unique_dot(
     history: &mut History,
     key: u32,
@@ -33,7 +33,7 @@ pub fn check_unique_dot(
     at: u64,
 ) -> CheckResult {
     if let Some(before) = history.dots[index_of(key)].insert(dot, op) {
-        let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
+        let detail = format!("dot {dot:?} of key {key} allocated for {before:?} and for {op:?}");
         return Err(Violation::new(GUARANTEE, at, detail));
     }
     let ids = &mut history.op_id_counts[index_of(key)];
@@ -46,7 +46,7 @@ pub fn check_unique_dot(
     Ok(())
 }
 
-/// Checks that an answer never returns a version together with a write that has replaced it. This must hold
+/// Checks that a response never returns a version together with a write that has replaced it. This must hold
 /// even if retries gave the replaced write several dots.
 pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     if listing.ops.len() < 2 {
@@ -101,7 +101,7 @@ impl CausalityOracle {
         self.shrinkable.insert((node, key));
     }
 
-    /// Forgets the last known version vector of a damaged record, because the node may rebuild the record
+    /// Forgets the last known version vector of a corrupt record, because the node may rebuild the record
     /// from nothing.
     pub fn forget(&mut self, node: usize, key: u32) {
         self.vectors.remove(&(node, key));

@@ -1,4 +1,4 @@
-//! A disk has exactly the pieces that its records list: none is missing, and none outlives its record.
+//! Checks that a disk holds exactly the chunks that its records reference, with none missing or orphaned.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,9 @@ use quorate_core::storage::{Table, chunks};
 use super::{CheckResult, Violation};
 use crate::process::Process;
 
-pub(super) const GUARANTEE: &str = "pieces (P1)";
+pub(super) const GUARANTEE: &str = "chunks (P1)";
 
-/// Checks the pieces on the disk of a process. `is_exempt` receives the key of each missing or stray piece.
+/// Checks the chunks on the disk of a process. `is_exempt` receives the key of each missing or stray chunk.
 pub fn match_records(
     process: &Process,
     is_exempt: impl Fn(&Bytes) -> bool,
@@ -28,7 +28,7 @@ pub fn match_records(
     let missing = listed.difference(&stored).count();
     let stray = stored.difference(&listed).count();
     let detail = format!(
-        "{}: {missing} pieces are missing, {stray} have no record",
+        "{}: {missing} chunks are missing, {stray} have no record",
         process.name
     );
     Err(Violation::new(GUARANTEE, at, detail))

@@ -1,5 +1,5 @@
-//! Cluster time: a node trusts it only after hearing a majority of the clocks, and one wrong clock cannot
-//! move it. Until then, the node serves no expiring value. A TTL starts when its write is first sent.
+//! Cluster time: a node trusts it only after reading a majority of the clocks, and serves no expiring value
+//! before that. One wrong clock cannot shift it. A TTL starts when its write is first sent.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ const SKEW_MAX_MS: u64 = 1_000;
 /// How far cluster time may be behind, in milliseconds: a peer's reading may also be a second old.
 pub(super) const BEHIND_MAX_MS: u64 = SKEW_MAX_MS + 1_100;
 
-/// What one process knows about the time.
+/// The peers whose clocks a process has read, and whether it has established cluster time.
 #[derive(Debug, Default)]
 pub(super) struct ClockReadings {
     responders: BTreeSet<NodeId>,
@@ -28,7 +28,7 @@ pub(super) struct ClockReadings {
 }
 
 impl World {
-    /// Returns what the correct clocks show at a simulated time.
+    /// Converts a simulated time to the reading of a correct wall clock, in Unix milliseconds.
     pub(super) const fn correct_ms(&self, at: u64) -> u64 {
         unix_ms(at).saturating_add_signed(self.options.wall_shift_ms)
     }
@@ -80,7 +80,7 @@ impl World {
         Err(Violation::new(GUARANTEE, self.now, detail))
     }
 
-    /// A majority of the node's site is enough, and the clocks of nodes outside the ring count too.
+    /// Returns whether a node has read enough clocks for a majority of its site. Non-members count too.
     fn has_majority_readings(&self, node: usize, ring: &Ring) -> bool {
         let responders = &self.observers[node].clocks.responders;
         let me = &self.members[node];
@@ -107,7 +107,7 @@ impl World {
         };
         let process = &self.processes[node];
         let time_ms = machine.view().time_ms(process.clock.moment(self.now));
-        // The only member of a ring forgets its time when the ring grows.
+        // A sole member resets its cluster time when the ring grows.
         if time_ms.map_or(self.observers[node].clocks.is_confirmed, |ms| {
             ms <= expiry_ms
         }) {

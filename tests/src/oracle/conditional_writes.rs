@@ -1,15 +1,14 @@
-//! P6: preconditions are advisory, but not arbitrary.
+//! P6: preconditions are not atomic, but must respect all earlier writes.
 //!
-//! A conditional write asks a quorum first, so it sees every version that was *established*
-//! (acknowledged, or returned by a quorum read) before it began. An `if-absent` write is not
-//! acknowledged beside such a version, and an `if-match` write not beside one that its author had not
-//! seen. Concurrent writes may both succeed, and become siblings.
+//! A conditional write reads a quorum first, so it sees every version that was acknowledged, or returned by a
+//! quorum read, before it began. `if-absent` must fail if such a version is live, and `if-match` must fail if
+//! its client had not seen that version. Concurrent writes may both succeed, and become siblings.
 //!
-//! A refusal is certain (the outcome oracle checks that) and needs a reason. `if-absent` is never
-//! refused for a key that nobody wrote, and `if-match` never if its author had seen every write.
+//! A rejection must be definite (see `definite_failures`) and justified. `if-absent` never fails for a key
+//! that was never written, and `if-match` never fails if its client had seen every write.
 //!
-//! These checks skip retries, which may meet their first attempt. But no attempt, with any quorum, may pass
-//! its condition beside a value that its own coordinator holds.
+//! These checks skip retries, which may encounter their own first attempt. However, no attempt may pass its
+//! condition while its own coordinator holds a conflicting value, whatever the quorum.
 
 use quorate_wire::{Condition, ErrorCode, WriteReply};
 
@@ -22,7 +21,7 @@ use crate::clients::history::{History, Op, OpIndex, index_of};
 
 const GUARANTEE: &str = "conditional writes (P6)";
 
-/// Checks that a conditional put has left no other value on its coordinator, unless that can expire.
+/// Checks that a successful conditional put has no live sibling on its coordinator, except expiring ones.
 pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
     let mut lasting = reply
         .siblings
@@ -41,7 +40,7 @@ pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
     Ok(())
 }
 
-/// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
+/// Checks that no conditional write among a response's siblings should have been rejected. A sibling that was
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.
 pub fn check_siblings(
     history: &History,
@@ -83,7 +82,7 @@ fn check_precondition(
             )
         {
             let detail = format!(
-                "{index:?} of key {} had the condition {:?} and was minted beside {:?}, \
+                "{index:?} of key {} had the condition {:?} and was applied beside {:?}, \
                  established at {}",
                 op.key, op.condition, known.op, known.at
             );
@@ -93,7 +92,7 @@ fn check_precondition(
     Ok(())
 }
 
-/// Checks that a write was refused for its precondition only if that precondition could really have been
+/// Checks that a write was rejected for its precondition only if that precondition could really have been
 /// false.
 pub fn check_rejection(
     history: &mut History,
@@ -128,14 +127,14 @@ pub fn check_rejection(
         }
     };
     if wrong {
-        let detail = format!("{index:?} of key {key} is refused without a reason: {condition:?}");
+        let detail = format!("{index:?} of key {key} is rejected without a reason: {condition:?}");
         return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
 }
 
 /// Returns whether this write's client had seen all other writes to the key, so that `if-match` must succeed.
-/// Returns false if any write to the key is a delete, has a ttl, or got several dots.
+/// Returns false if any write to the key is a delete, has a TTL, or got several dots.
 fn saw_all_writes(history: &mut History, index: OpIndex) -> bool {
     history.visit_ancestors(&[index], |_, _| true);
     let mut applied = history.dots[index_of(history.op(index).key)].values();

@@ -16,7 +16,7 @@ pub fn replicas_differ(key: u32, detail: &str, at: u64) -> CheckResult {
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Reports that the cluster does not answer, although all faults have ended.
+/// Reports that the cluster does not respond, although all faults have ended.
 pub fn cluster_unresponsive(detail: &str, at: u64) -> CheckResult {
     Err(Violation::new(GUARANTEE, at, detail.to_owned()))
 }

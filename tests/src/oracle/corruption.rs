@@ -1,9 +1,9 @@
 //! Records which copies faults have destroyed, and when each was repaired.
 //!
-//! Damage can explain only results that involve the damaged copy, and only for writes and requests that began
-//! before its repair. A corrupt record counts as repaired once it has been rewritten and is not marked as
-//! suspect. A data directory counts as repaired once its node has been rebuilt. Repairs are detected once per
-//! simulated second.
+//! Corruption can only exempt results that involve the corrupt copy, and only for requests that began before
+//! its repair. A record counts as repaired once it has been rewritten and is not marked as suspect. A data
+//! directory counts as repaired once its node has been rebuilt. Repairs are detected once per simulated
+//! second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,14 +29,14 @@ const NOT_REPAIRED: u64 = u64::MAX;
 
 #[derive(Clone, Debug)]
 struct CorruptRecord {
-    /// What the fault left on the disk.
+    /// The stored bytes just after the fault; `None` if the record was absent.
     corrupt_bytes: Option<Bytes>,
     /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
     was_in_gap: bool,
     repaired_at: u64,
 }
 
-/// The damage that one node's disk has suffered. Times are in simulated nanoseconds.
+/// The history of corruption and repair on one node's disk. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CorruptionLog {
     records: BTreeMap<RecordKey, CorruptRecord>,
@@ -47,7 +47,7 @@ pub(crate) struct CorruptionLog {
     pub(crate) hints: Vec<(RecordKey, VersionVector)>,
     /// When the node was last rebuilt; `None` if it has never lost its data directory.
     rebuilt_at: Option<u64>,
-    /// Whether a record was damaged since the Merkle trees last matched the store.
+    /// Whether a record was corrupted since the Merkle trees last matched the store.
     has_stale_tree: bool,
 }
 
@@ -57,7 +57,7 @@ impl CorruptionLog {
         self.rebuilt_at >= Some(since)
     }
 
-    /// Returns whether a record that `matches` was damaged at any time from `since` on.
+    /// Returns whether a record that `matches` was corrupted at any time from `since` on.
     pub(crate) fn affects_record(&self, since: u64, matches: impl Fn(&RecordKey) -> bool) -> bool {
         let mut records = self.records.iter();
         records.any(|(key, record)| since <= record.repaired_at && matches(key))
@@ -68,7 +68,7 @@ impl CorruptionLog {
         self.records.contains_key(key)
     }
 
-    /// Returns whether the directory, or a record or block with this token, was damaged at any time from
+    /// Returns whether the directory, or a record or block with this token, was corrupted at any time from
     /// `since` on.
     pub(crate) fn affects_token(&self, bucket: Option<BucketId>, token: u64, since: u64) -> bool {
         let had_gap = self.gaps.iter().any(|(gap, repaired_at)| {
@@ -118,7 +118,7 @@ impl World {
         })
     }
 
-    /// Treats a gap that a node has inherited like one of its own disk, as far as its Merkle trees go.
+    /// Marks a node's Merkle trees as stale if it has inherited a gap through a ring change.
     pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
         if !self.corruptions[node].has_stale_tree && self.has_uncovered_gap(node) {
             self.corruptions[node].has_stale_tree = true;
@@ -170,7 +170,7 @@ impl World {
         }
     }
 
-    /// Ends the damage that nodes have repaired.
+    /// Records the repair time of each directory, gap and record that is intact again.
     pub(super) fn record_repairs(&mut self) {
         let now = self.now;
         for (process, corruption) in self.processes.iter().zip(&mut self.corruptions) {
@@ -248,7 +248,7 @@ impl World {
             && self.copy_on(node, key).is_none_or(|record| !record.suspect)
     }
 
-    /// Returns whether a node's copy of a plain key was damaged at any time from `since` on.
+    /// Returns whether a node's copy of a plain key was corrupted at any time from `since` on.
     pub(crate) fn is_corrupt(&self, node: usize, key: u32, since: u64) -> bool {
         let corruption = &self.corruptions[node];
         let record = corruption
@@ -258,7 +258,7 @@ impl World {
             || record.is_some_and(|record| since <= record.repaired_at)
     }
 
-    /// Returns whether a node's Merkle trees may still include a damaged copy of a plain key that it no
+    /// Returns whether a node's Merkle trees may still include a corrupt copy of a plain key that it no
     /// longer owns.
     pub(crate) fn has_corruption_as_former_owner(&self, node: usize) -> bool {
         let corruption = &self.corruptions[node];
@@ -269,7 +269,7 @@ impl World {
             })
     }
 
-    /// Returns whether damage explains why a node lacks a write that it received at `since` or later.
+    /// Returns whether corruption explains why a node lacks a write that it received at `since` or later.
     pub(crate) fn exempts_copy(
         &self,
         guarantee: &'static str,
@@ -280,7 +280,7 @@ impl World {
         exempt_if(
             self.is_corrupt(node, key, since),
             guarantee,
-            "a copy was damaged",
+            "a copy was corrupted",
         )
     }
 
@@ -309,14 +309,14 @@ impl World {
             .unwrap_or(0)
     }
 
-    /// Returns whether damage explains why a node's Merkle trees differ from its records.
+    /// Returns whether corruption explains why a node's Merkle trees differ from its records.
     pub(super) fn exempts_tree(&self, node: usize) -> bool {
         let corruption = &self.corruptions[node];
         let applies = corruption.has_stale_tree || corruption.affects_directory(self.now);
-        exempt_if(applies, merkle::GUARANTEE, "the disk was damaged")
+        exempt_if(applies, merkle::GUARANTEE, "the disk was corrupted")
     }
 
-    /// Returns whether damage explains a missing or stray entry that belongs to a record that `matches`.
+    /// Returns whether corruption explains a missing or stray entry that belongs to a record that `matches`.
     /// Repairing the record does not repair such entries.
     pub(super) fn exempts_entry(
         &self,
@@ -327,7 +327,7 @@ impl World {
         let corruption = &self.corruptions[node];
         let applies =
             corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
-        exempt_if(applies, guarantee, "the disk was damaged")
+        exempt_if(applies, guarantee, "the disk was corrupted")
     }
 
     /// Returns whether a lost directory explains a wrong response of `node` about the bulk-loaded bucket.
@@ -335,7 +335,7 @@ impl World {
     pub(super) fn exempts_bulk_load(&self, node: usize, request: &Request, epoch: u64) -> bool {
         let since = self.rings.adopted_at(epoch);
         let is_lost = |node: &usize| self.corruptions[*node].affects_directory(since);
-        // A restored node follows its old configuration until it is told, and may be a whole quorum.
+        // A restored node uses its old configuration until it is fenced, and may form a quorum alone.
         let needs_one = matches!(request, Request::Put(_))
             || self
                 .bulk_loads

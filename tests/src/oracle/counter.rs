@@ -1,7 +1,7 @@
-//! Counters: a read has each increment that its quorum promises, once, and none that a delete has removed.
-//! An increment counts until the end that it got when it was applied, and never again. That end fits the ttl.
+//! Counters: a read counts each increment that its quorum guarantees exactly once, and no deleted increment.
+//! An increment counts until the expiry time assigned when it was applied, which must match the TTL.
 //!
-//! Increment number k of a key adds (-4)^k. So the digits of a value say how often each one counts.
+//! Increment k of a key adds (-4)^k, so the digits of a value in base -4 show how often each one is counted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,61 +13,61 @@ use quorate_core::model::versions::counter::WindowEnd;
 use super::{CheckResult, Violation, exempt_if, retries::RETRY_WINDOW};
 
 const GUARANTEE: &str = "counter (P1, P4, P6)";
-/// A key takes this many increments, so that its value fits into 64 bits.
+/// The most increments per key, so that its value fits into 64 bits.
 pub const INCREMENTS_MAX: usize = 30;
-/// How far a node's view of the cluster's time may be off, in milliseconds: the timeout of its request for
-/// the time of others.
+/// The maximum error of a node's cluster time, in milliseconds. It equals the timeout for reading a peer's
+/// clock.
 const SKEW_MS: u64 = 2_000;
 
-/// What is known of one increment.
+/// The history of one increment. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
 pub struct Increment {
-    /// Attempts that are not known to have been refused.
+    /// Attempts that are not known to have been rejected.
     pub unrejected_attempts: u32,
-    /// When it was first sent.
+    /// When the increment was first sent.
     pub began: u64,
-    /// How often nodes have applied it.
+    /// How often nodes have applied the increment.
     pub times_applied: u32,
-    /// True if some coordinator has acknowledged it, even if the answer was lost.
+    /// Whether any coordinator has acknowledged the increment, even if the response was lost.
     pub is_acknowledged: bool,
-    /// True if a node has applied it so late that it may have been folded or collected before.
+    /// Whether an attempt was applied so late that an earlier one may have been compacted or purged.
     pub is_late: bool,
-    /// Since when every read of two replicas must see it.
+    /// The time from which every read of two replicas must include the increment.
     pub visible_since: Option<u64>,
-    /// True if a delete that has seen it was sent.
+    /// Whether a client has sent a delete whose context covers the increment.
     pub may_be_deleted: bool,
-    /// Since when no read of two replicas may see it.
+    /// The time from which no read of two replicas may include the increment.
     pub deleted_since: Option<u64>,
-    /// The owners that have a delete of it on their disks, by name, and since when.
+    /// When each owner, by name, was known to have durably deleted the increment.
     pub deleted_on: BTreeMap<String, u64>,
-    /// The ends of its copies.
+    /// The expiry times assigned to the increment. Each application may assign a different one.
     pub expiries: BTreeSet<WindowEnd>,
 }
 
-/// A new copy of an increment.
+/// One application of an increment by a coordinator.
 #[derive(Debug)]
 pub struct AppliedIncrement<'a> {
-    /// The end that it got.
+    /// The expiry time that the coordinator assigned.
     pub expiry: WindowEnd,
-    /// From its first attempt until now, in unix milliseconds.
+    /// The period from the first attempt until now, in Unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
-    /// The ttls that its coordinator may have used; zero is none.
+    /// The TTLs that the coordinator may have used. Zero means no expiry.
     pub ttls_ms: BTreeSet<u64>,
-    /// The name of its coordinator.
+    /// The name of the coordinator.
     pub node: &'a str,
     /// The coordinator still has the deletes that it stored before this time.
     pub knows_deletes_before: u64,
 }
 
 impl AppliedIncrement<'_> {
-    /// Checks that the copy has a whole ttl, or has joined one of the `others` that still counts and ends
-    /// sooner.
+    /// Checks that the increment either expires after a full TTL, or shares the earlier expiry of a live
+    /// increment in `others`.
     pub fn check(&self, others: &[Increment], at: u64) -> CheckResult {
         let earliest_ms = self.during_ms.start() - SKEW_MS;
         let latest_ms = self.during_ms.end() + SKEW_MS;
         let may_count = |other: &Increment| {
             let deleted = other.deleted_on.get(self.node);
-            // The second copy of a deleted increment keeps its window open, with a sum of zero.
+            // A duplicate of a deleted increment keeps its expiry window open, although its sum is zero.
             other.times_applied > 1
                 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
         };
@@ -88,7 +88,7 @@ impl AppliedIncrement<'_> {
         if self.ttls_ms.iter().any(fits) {
             return Ok(());
         }
-        let detail = format!("an increment has a wrong end: {self:?}");
+        let detail = format!("an increment has a wrong expiry: {self:?}");
         Err(Violation::new(GUARANTEE, at, detail))
     }
 }
@@ -99,7 +99,7 @@ pub fn amount(k: usize) -> i64 {
     (-4_i64).pow(u32::try_from(k).expect("a key has few increments"))
 }
 
-/// Returns how often a value counts each increment. A negative count shows as a wrong one.
+/// Decodes how often a value counts each increment. A negative count yields digits that fail the checks.
 #[must_use]
 pub fn increment_counts(mut value: i64) -> Vec<i64> {
     let mut digits = Vec::new();
@@ -117,13 +117,13 @@ pub struct CounterRead<'a> {
     pub key: &'a str,
     /// The value; zero if there is none.
     pub value: i64,
-    /// The read must reflect what was established before this time.
+    /// The read must reflect all writes that a quorum acknowledged before this time.
     pub reflects_until: u64,
-    /// True if shards list so few increments that they forget some.
+    /// Whether the limit on a shard's recent operation ids is low enough for some to be evicted.
     pub may_forget_ids: bool,
-    /// From the start of the read until its answer, in unix milliseconds.
+    /// The period from the start of the read until its response, in Unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
-    /// When the read was answered.
+    /// When the node responded, in simulated nanoseconds.
     pub at: u64,
 }
 
@@ -164,7 +164,7 @@ impl CounterRead<'_> {
                         && known.is_acknowledged
                         && known.began + RETRY_WINDOW < self.at,
                     GUARANTEE,
-                    "a share forgot an acknowledged increment",
+                    "a shard forgot an acknowledged increment",
                 )
             };
             if count < least
@@ -182,21 +182,21 @@ impl CounterRead<'_> {
     }
 }
 
-/// Checks that a counter is full only for a node with too many shards of its own. `stored` is the most that
-/// one node has on the disks; its newest may not be there yet.
+/// Checks that `counter_full` is returned only if a node has reached its shard limit. `stored` is the highest
+/// shard count of any node on disk, which may not include its newest shard yet.
 pub(crate) fn check_counter_full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
     if exempt_if(
         shards_max <= stored + 1,
         GUARANTEE,
-        "a node has its maximum of shares",
+        "a node has its maximum of shards",
     ) {
         return Ok(());
     }
-    let detail = format!("a counter is full, and no node has more than {stored} shares");
+    let detail = format!("a counter is full, and no node has more than {stored} shards");
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Reports a counter that cannot be read, or is not folded, although all faults have ended.
+/// Reports a counter that cannot be read, or is not compacted, although all faults have ended.
 pub(crate) fn not_converged(detail: String, at: u64) -> Violation {
     Violation::new(GUARANTEE, at, detail)
 }

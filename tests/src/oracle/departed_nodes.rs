@@ -1,7 +1,7 @@
 //! P4, W11: a node outside the ring that reports itself empty has no records and no hints.
 //!
-//! The owners hold everything that the node had. From then on, garbage collection does not wait for
-//! this node, so nothing may come back from it.
+//! Garbage collection stops waiting for a node once it reports this, so any remaining data could resurrect
+//! deleted values.
 
 use super::Violation;
 

@@ -11,6 +11,6 @@ const GUARANTEE: &str = "identity (P1)";
 /// restored, copied or truncated.
 #[must_use]
 pub fn wrongly_fenced(node: &str, at: u64) -> Violation {
-    let detail = format!("{node} is fenced, and goes on from its last life");
+    let detail = format!("{node} is fenced, although its directory is up to date");
     Violation::new(GUARANTEE, at, detail)
 }

@@ -1,14 +1,14 @@
-//! Documents merge field by field. The oracle knows no dots or version vectors: only what clients have
-//! sent and read, and when nodes have applied a write.
+//! Checks that documents merge field by field. The oracle uses no dots or version vectors, only the clients'
+//! requests and responses, and the times at which nodes applied each write.
 //!
-//! Each value is the number of its write. An answer *reflects* a write if its quorum promises that, or if it
-//! has any value of the write. So the fields of one write must become visible together.
+//! Each value is the number of its write. A response *reflects* a write if its quorum guarantees that, or if
+//! it contains any value of the write. The fields of one write must therefore become visible together.
 //!
-//! - *Presence:* each value of a reflected write is shown or in the conflicts, unless a write that could
-//!   have seen it has removed it, or has replaced it by a value for which the same holds. Each value is owed
-//!   for the ttl of its own write, however often the document has expired before.
-//! - *Absence:* nothing is there that a reflected write must have seen, and has replaced or removed.
-//! - Of two writes that meet in several fields, the same one is shown in all.
+//! - *Presence:* each value of a reflected write appears in the document or its conflicts, unless a write
+//!   that could have seen it removed it, or replaced it by a value that satisfies this rule. Each value must
+//!   last for the TTL of its own write, however often the document has expired before.
+//! - *Absence:* no value appears that a reflected write must have seen and has replaced or removed.
+//! - If two writes conflict in several fields, the same write wins in all of them.
 
 pub(crate) mod fields;
 #[cfg(test)]
@@ -20,23 +20,23 @@ use self::fields::{FieldChanges, Fields};
 use super::{Violation, exempt_if};
 
 pub(crate) const GUARANTEE: &str = "documents (P1 to P4, P6)";
-/// How far a node's idea of the time may be off, in nanoseconds.
+/// The maximum error of a node's cluster time, in nanoseconds.
 const CLOCK_ERROR: u64 = 2_000_000_000;
 /// How far the dates of two simultaneous writes may differ, in nanoseconds. Callers' clocks may be fast.
 const DATE_ERROR: u64 = 3_000_000_000;
 
-/// A quorum in some sites, as bits, at a time in simulated nanoseconds.
+/// The time of a quorum in simulated nanoseconds, and a bitmask of the sites that it covers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TimedQuorum {
     pub(crate) at: u64,
     pub(crate) sites: u8,
 }
 
-/// An answer that has passed the checks. A later write may use its context.
+/// A response that has passed the checks. A later write may use its context.
 #[derive(Debug)]
 pub(crate) struct CheckedRead {
     pub(crate) fields: Fields,
-    /// The numbers of the writes that it reflects.
+    /// The indexes of the writes that the response reflects.
     visible_writes: BTreeSet<usize>,
 }
 
@@ -44,29 +44,29 @@ pub(crate) struct CheckedRead {
 #[derive(Debug, Default)]
 pub(crate) struct DocumentWrite {
     pub(crate) change: FieldChanges,
-    /// The answer whose context it has. Without one, its coordinator reads.
+    /// The response whose context the write carries. Without a context, the coordinator reads first.
     pub(crate) context: Option<Rc<CheckedRead>>,
     pub(crate) began: u64,
-    /// The sites in which its coordinator must read a strict quorum, as bits; zero for none.
+    /// A bitmask of the sites in which the coordinator must read a strict quorum.
     pub(crate) read_sites: u8,
-    /// When nodes have applied it.
+    /// The times at which nodes applied the write.
     pub(crate) applied: Vec<u64>,
-    /// How many of its attempts were not refused for certain.
+    /// The number of attempts that were not definitely rejected.
     pub(crate) unrejected_attempts: u32,
-    /// The sites for which it was acknowledged, as bits.
+    /// A bitmask of the sites for which the write was acknowledged.
     pub(crate) acked_sites: u8,
-    /// Since when a majority of the owners has it.
+    /// When, and in which sites, a majority of the owners first acknowledged the write.
     pub(crate) quorum_ack: TimedQuorum,
 }
 
-/// What is known of an answer besides its fields.
+/// The timing and quorum of a response, which determine the writes that it must reflect.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReadInfo {
-    /// When the request began, and where it has heard a majority of the owners.
+    /// When the request began, and the sites in which it read a majority of the owners.
     pub(crate) quorum: TimedQuorum,
-    /// The write that it acknowledges.
+    /// The write that the response acknowledges, if any.
     pub(crate) write: Option<usize>,
-    /// True if all replicas agree, so that each acknowledged write is owed.
+    /// Whether the replicas have converged, so that every acknowledged write must be reflected.
     pub(crate) is_final: bool,
     pub(crate) at: u64,
 }
@@ -75,16 +75,16 @@ pub(crate) struct ReadInfo {
 #[derive(Debug, Default)]
 pub(crate) struct DocumentHistory {
     pub(crate) writes: Vec<DocumentWrite>,
-    /// The ttl of all its writes, in nanoseconds.
+    /// The TTL of every write to the document, in nanoseconds.
     pub(crate) ttl: Option<u64>,
-    /// When a node last collected its tombstone, and so forgot its operation ids.
+    /// When a node last purged the document's tombstone, and with it the operation ids.
     pub(crate) purged_at: u64,
-    /// The sites whose clients a lost site has served, as bits. What only they were told is owed to nobody.
+    /// A bitmask of the client sites that a lost site served. Writes acknowledged only there may be lost.
     pub(crate) orphaned_sites: u8,
 }
 
 impl DocumentHistory {
-    /// Checks an answer.
+    /// Checks the document in a response against this history.
     pub(crate) fn check(&self, fields: Fields, reader: ReadInfo) -> Result<CheckedRead, Violation> {
         let required = (0..self.writes.len()).filter(|write| self.must_be_visible(*write, reader));
         let visible = fields.values().map(|(_, write)| write);
@@ -122,7 +122,7 @@ impl DocumentHistory {
             && self.writes.iter().enumerate().all(is_harmless)
     }
 
-    /// Returns the time from which no read may find the document, if it has a ttl.
+    /// Returns the time from which no read may find the document, if it has a TTL.
     pub(crate) fn expired_by(&self) -> Option<u64> {
         let last = self.writes.iter().flat_map(|write| &write.applied).max()?;
         Some(last + self.ttl? + CLOCK_ERROR)
@@ -134,7 +134,7 @@ impl DocumentHistory {
             .is_some_and(|ttl| write.began + ttl <= at + CLOCK_ERROR)
     }
 
-    /// True if an expiry may have passed that was set with `write` or after it, as by a late retry.
+    /// Returns whether `write`, or a write applied later such as a retry, set an expiry that may have passed.
     fn may_expire_early(&self, write: usize, at: u64) -> bool {
         let may_win = |applied: &u64| self.writes[write].began <= applied + DATE_ERROR;
         let mut writes = self.writes.iter();
@@ -148,7 +148,7 @@ impl DocumentHistory {
             || reader.is_final && self.writes[write].acked_sites & !self.orphaned_sites != 0
     }
 
-    /// True if a read of this quorum meets a replica that has the write.
+    /// Returns whether this read quorum must include a replica that has the write.
     fn quorums_overlap(&self, write: usize, read: TimedQuorum) -> bool {
         let TimedQuorum { at, sites } = self.writes[write].quorum_ack;
         at < read.at && sites & read.sites != 0 && sites & !self.orphaned_sites != 0
@@ -167,7 +167,7 @@ impl DocumentHistory {
         }
     }
 
-    /// True if a write was applied again when the key may have forgotten it.
+    /// Returns whether the write was applied twice, and a purge may have removed its operation id.
     fn exempts_retry(&self, write: usize) -> bool {
         let DocumentWrite { applied, began, .. } = &self.writes[write];
         let is_late = applied.len() > 1 && *began < self.purged_at;
@@ -188,7 +188,7 @@ impl DocumentHistory {
         if let Some(view) = context {
             return view.fields.has(path, write);
         }
-        // A node that has a write which knew the taker recognises the taker's retry.
+        // If `write` had seen `replacer`, a node that holds `write` deduplicates retries of `replacer`.
         self.writes[write].applied.first() <= applied.last()
             && (!self.must_have_seen(write, replacer) || self.exempts_retry(replacer))
     }
@@ -204,7 +204,7 @@ impl DocumentHistory {
                     || !write.change.sets(path)
             })
         })?;
-        Some(format!("{path} = {write} was never written, or refused"))
+        Some(format!("{path} = {write} was never written, or rejected"))
     }
 
     fn find_lost_value(&self, view: &CheckedRead, at: u64) -> Option<String> {
@@ -216,8 +216,8 @@ impl DocumentHistory {
         })
     }
 
-    /// True if a chain of replacements leads from a value to one that is there, to a removal or to an
-    /// expiry. Two writes that replace each other explain nothing.
+    /// Returns whether a chain of replacements leads from a value to a present value, a removal or an expiry.
+    /// A cycle of writes that replace each other does not count.
     fn is_present_or_replaced(&self, fields: &Fields, write: usize, path: &str, at: u64) -> bool {
         let mut chain = vec![(write, path)];
         let mut next = 0;

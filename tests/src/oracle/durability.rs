@@ -3,9 +3,9 @@
 //! too, or, with a sloppy quorum, fallbacks for one replica each. In a ring with fewer members than
 //! W or PW, all members hold it.
 //!
-//! W2 and W9 are checked on the disks at every acknowledgement. P1 is checked at the end: every
-//! acknowledged write must be live, or seen by the author of a later write, and so on to a live
-//! one. A lost site may take along what it alone has acknowledged.
+//! W2 and W9 are checked on the disks at every acknowledgement. P1 is checked at the end: every acknowledged
+//! write must be live, or in the causal past of a live write. Writes that only a lost site acknowledged are
+//! exempt.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! Counts the cases that oracles excuse.
+//! Counts the exemptions that oracles grant.
 //!
-//! An oracle excuses a case if its promise applies, but a fault may explain a wrong result. Every
-//! excuse can hide a bug, so `run` and `soak` print how often each one was used.
+//! An *exemption* tolerates an apparent violation that an injected fault may explain. Every exemption can
+//! hide a bug, so `run` and `soak` print how often each was used.
 //!
-//! A run has a thread to itself, so the counts are kept by thread. An oracle needs no state for them.
+//! Each run has its own thread, so the counts are thread-local and oracles need no state for them.
 
 use std::{cell::RefCell, collections::BTreeMap, fmt};
 
@@ -15,14 +15,13 @@ thread_local! {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExemptionCounts(BTreeMap<(&'static str, &'static str), u64>);
 
-/// Counts a wrong result that the oracle for the guarantee `guarantee` tolerates, because `reason` may explain
-/// it.
+/// Counts an apparent violation of `guarantee` that is tolerated because of `reason`.
 pub(crate) fn exempt(guarantee: &'static str, reason: &'static str) {
     COUNTS.with_borrow_mut(|counted| *counted.0.entry((guarantee, reason)).or_default() += 1);
 }
 
-/// Returns `applies`, and if it is true, counts a wrong result that an oracle tolerates for `reason`. Call
-/// this last in a condition, so that it counts only cases that would otherwise fail the run.
+/// Returns `applies`, and counts an exemption if it is true. Call this last in a condition, so that it counts
+/// only cases that would otherwise fail the run.
 pub(crate) fn exempt_if(applies: bool, guarantee: &'static str, reason: &'static str) -> bool {
     if applies {
         exempt(guarantee, reason);
@@ -31,7 +30,7 @@ pub(crate) fn exempt_if(applies: bool, guarantee: &'static str, reason: &'static
 }
 
 impl ExemptionCounts {
-    /// Returns this thread's counts of tolerated wrong results, and resets them.
+    /// Returns this thread's exemption counts, and resets them.
     #[must_use]
     pub fn take() -> Self {
         COUNTS.take()
@@ -45,10 +44,10 @@ impl ExemptionCounts {
     }
 }
 
-/// Prints the total number of tolerated wrong results, and one line for each reason.
+/// Prints the total number of exemptions, and one line for each reason.
 impl fmt::Display for ExemptionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "oracles excused {} cases", self.0.values().sum::<u64>())?;
+        write!(f, "oracles exempted {} cases", self.0.values().sum::<u64>())?;
         for ((guarantee, reason), count) in &self.0 {
             write!(f, "\n{count:>9}  {guarantee}: {reason}")?;
         }
@@ -67,7 +66,7 @@ mod tests {
         let mut sum = ExemptionCounts::take();
         exempt("session", "lost");
         sum.add(&ExemptionCounts::take());
-        let lines = "oracles excused 2 cases\n        2  session: lost";
+        let lines = "oracles exempted 2 cases\n        2  session: lost";
         assert_eq!(sum.to_string(), lines);
     }
 }

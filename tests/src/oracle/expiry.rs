@@ -1,6 +1,6 @@
-//! P4 for values that expire: a read shows a value until its time is over and not afterwards, by
-//! the time that most clocks show. In the end, no disk holds a value that expired long ago, and
-//! none has lost a value without a ttl.
+//! P4 for expiring values: reads return a value until its expiry and not afterwards, as measured by the
+//! majority of clocks. At the end of a run, no disk holds a long-expired value, or has dropped a value
+//! without a TTL.
 //!
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
@@ -11,8 +11,8 @@ use super::{CheckResult, SiblingList, Violation, exempt_if};
 use crate::clients::history::{History, IdReuse, Op, OpIndex};
 
 const GUARANTEE: &str = "expiry (P4)";
-/// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
-/// of its request for their time.
+/// The maximum error of a node's cluster time, in nanoseconds. It equals the timeout for reading a peer's
+/// clock.
 const CLOCK_TOLERANCE: u64 = 2_000_000_000;
 
 /// Returns whether a write's value may have expired by the given time.
@@ -23,7 +23,7 @@ pub fn may_be_expired(op: &Op, at: u64) -> bool {
 }
 
 /// Checks that a read returns no expired value, and hides no value before it expires. The read began at
-/// `started`. `shown` has the returned versions, plus the deletes and expired values that the answer's
+/// `started`. `shown` has the returned versions, plus the deletes and expired values that the response's
 /// context covers.
 pub fn check_read(
     history: &History,
@@ -53,8 +53,8 @@ pub fn check_read(
             return violation(index, "is shown after its time");
         }
     }
-    // No value may be hidden before it expires. Tolerate that if the context is full (`SEEN_OPS_MAX` operations),
-    // because `shown` may then include versions that were merely replaced.
+    // No value may be hidden before it expires. A full context (`SEEN_OPS_MAX` operations) is exempt, because
+    // `shown` may then include versions that were merely replaced.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
     for index in hidden {
         let op = history.op(*index);

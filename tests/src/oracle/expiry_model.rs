@@ -1,8 +1,8 @@
 //! Expiry, renewals and conditions in every mode, checked against an exact model of one key.
 //!
-//! The key has strict quorums and one client, whose writes follow each other or race with one renewal. The
-//! manual therefore determines what each read shows, when each value expires, and whether each condition
-//! holds. Only within the clocks' tolerance of an expiry is the result open. Times are unix milliseconds.
+//! The key has strict quorums and one client, whose writes are sequential or race with one renewal. The
+//! manual therefore determines each read's result, each value's expiry and each condition's outcome, except
+//! within the clock tolerance of an expiry. Times are in Unix milliseconds.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +15,7 @@ use super::linearizability::merge_patch;
 pub(crate) const GUARANTEE: &str = "expiry and conditions (P1, P4, P6)";
 /// How far a node's cluster time may be from the true time.
 pub(crate) const TOLERANCE_MS: u64 = 1_500;
-/// No replica removes a value from its disk earlier than this after its expiry.
+/// The minimum time between a value's expiry and its removal from a replica's disk.
 const REMOVAL_DELAY_MS: u64 = 10_000 - TOLERANCE_MS;
 const NEVER: Period = u64::MAX..=u64::MAX;
 
@@ -35,7 +35,7 @@ pub(crate) struct ModelWrite {
     pub(crate) action: WriteKind,
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) condition: Condition,
-    /// The read whose context the write has. Only `If-Match` uses another than the latest.
+    /// The read whose context the write carries. It is the latest read, except for some `If-Match` writes.
     pub(crate) read: Option<ModelRead>,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct KeyModel {
     renewals: u32,
     /// True if a value was renewed, and has not been replaced since.
     pub(crate) has_renewed_value: bool,
-    /// From this time on, a replica that has missed a renewal may have removed fields that raced with it.
+    /// The model's end of validity. After it, a replica that missed a renewal may remove concurrent fields.
     exact_until_ms: u64,
 }
 
@@ -96,7 +96,7 @@ impl KeyModel {
         })
     }
 
-    /// Drops the values that have expired before a request. False if the state `during` it is in doubt.
+    /// Drops the values that expired before `during`. Returns false if the state in that period is uncertain.
     pub(crate) fn advance(&mut self, during: &Period) -> bool {
         let may_last = |end: &Period| *during.start() <= end.end().saturating_add(TOLERANCE_MS);
         self.values
@@ -133,20 +133,20 @@ impl KeyModel {
         }))
     }
 
-    /// Returns whether the key's state admits a write. `None` if the manual allows both outcomes.
+    /// Returns whether a write must succeed or fail in this state, or `None` if the manual allows both.
     pub(crate) fn admits(&self, write: &ModelWrite) -> Option<bool> {
         let is_absent = self.values.is_empty();
         match (&write.action, write.condition, &write.read) {
             (WriteKind::Renew, ..) if self.values.len() != 1 => Some(false),
             (_, Condition::IfAbsent, _) => Some(is_absent),
             (_, Condition::IfMatch, Some(read)) => self.matches(read),
-            // Without a ttl, such a put would make the fields of an expired document permanent.
+            // Without a TTL, such a put would make the fields of an expired document permanent.
             (WriteKind::Put(_), _, Some(read))
                 if self.mode == Mode::Document && is_absent && !read.values.is_empty() =>
             {
                 self.keeps_expiry(write).then_some(false)
             }
-            // A fold outdates the context.
+            // Counter compaction may have invalidated the context.
             (WriteKind::Delete, ..) if self.mode == Mode::Counter => None,
             _ => Some(true),
         }

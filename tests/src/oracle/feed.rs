@@ -1,7 +1,7 @@
-//! Feeds. Each change is a majority read for the other oracles, so no key goes back. A current page leaves
-//! out no value that a majority read must return. A resync has a reason that the simulator has seen. And when
-//! the faults end, each consumer's copy equals the bucket. Each page is progress: a node that can make none
-//! must fail, or its consumers would stay with it.
+//! Checks feeds. Each change is validated as a majority read, so no key regresses. A page marked `current`
+//! omits no value that a majority read must return. Every resync has a known cause. After the faults, each
+//! consumer's mirror equals the bucket. Each page makes progress: a stalled node must return an error, or its
+//! consumers would never switch nodes.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,7 @@ pub(super) const PROGRESS_GUARANTEE: &str = "feed: progress";
 const RESYNC_GUARANTEE: &str = "feed: no needless resync";
 
 impl World {
-    /// Returns for how long a bucket keeps its log in the newest configuration, and how often it has begun
-    /// to.
+    /// Returns a bucket's current feed retention in milliseconds, and how often its feed has been enabled.
     pub(crate) fn feed_settings(&self, bucket: &str) -> (u64, u32) {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok();
         let bucket = catalogue.and_then(|catalogue| catalogue.find(bucket).ok());
@@ -35,7 +34,7 @@ impl World {
         })
     }
 
-    /// Checks the changes of a page as answers to gets.
+    /// Checks each change in a page as if it were the response to a get.
     pub(crate) fn check_changes(&mut self, poll: &FeedPoll, page: &FeedReply) -> CheckResult {
         let consumer = &mut self.consumers.all[poll.consumer];
         // A snapshot begins with its first page, which may have waited until a ring change began.
@@ -50,7 +49,7 @@ impl World {
                 .reads
                 .iter()
                 .find(|read| self.workload.name(read.key) == name);
-            // A feed shows values after their time, which a get must not.
+            // Unlike a get, a feed may return expired values.
             let can_expire = change
                 .siblings
                 .iter()
@@ -68,7 +67,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks the copy of a consumer that has just applied a current page.
+    /// Checks the mirror of a consumer that has just applied a page marked `current`.
     pub(crate) fn check_caught_up(&self, poll: &FeedPoll) -> CheckResult {
         let consumer = &self.consumers.all[poll.consumer];
         for read in &poll.reads {
@@ -103,7 +102,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that something has happened since a consumer's snapshot that may have taken entries away.
+    /// Checks that a resync is justified: some event since the snapshot may have removed log entries.
     pub(crate) fn check_resync(&self, number: usize, response: &Response) -> CheckResult {
         let consumer = &self.consumers.all[number];
         let options = &self.options;
@@ -204,7 +203,7 @@ impl World {
     }
 }
 
-/// Reports a consumer that does not end with the bucket's state.
+/// Reports a consumer whose final mirror differs from the bucket.
 pub(crate) fn mirror_differs(consumer: &Consumer, detail: &str, at: u64) -> Violation {
     Violation::new(
         MIRROR_GUARANTEE,
@@ -218,6 +217,6 @@ pub(crate) fn check_progress(consumer: &Consumer, page: &FeedReply, at: u64) -> 
     if page.current || !page.changes.is_empty() || page.cursor != consumer.request.cursor {
         return Ok(());
     }
-    let detail = format!("a page brings nothing, and is no error: {page:?}");
+    let detail = format!("a page makes no progress: {page:?}");
     Err(Violation::new(PROGRESS_GUARANTEE, at, detail))
 }

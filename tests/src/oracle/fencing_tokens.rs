@@ -1,8 +1,8 @@
-//! Fencing tokens rise, and a dropped bucket is gone.
+//! Checks that fencing tokens increase, and that a dropped bucket leaves nothing behind.
 //!
-//! A write to a strong key gets a version above all that were acknowledged before it was sent, in its bucket
-//! and in earlier ones of that name. A lost disk, node or site excuses lost values, but never a lower
-//! version. No value or version of a dropped bucket counts in its successor, and no disk keeps its records.
+//! A write to a strong key gets a higher version than all writes acknowledged before it was sent, even in
+//! earlier buckets of the same name. Losing a disk, node or site may lose values, but never lowers a version.
+//! A recreated bucket sees no value or version of the dropped one, and no disk keeps the old records.
 
 use std::collections::BTreeMap;
 
@@ -22,35 +22,34 @@ use crate::{
     world::{World, key_layout::TOKEN_SEED},
 };
 
-/// The names of the buckets whose history breaks.
+/// The buckets that may be dropped and recreated, or lose a majority of their replicas.
 pub(crate) const BUCKETS: [&str; 2] = ["b0", "b1"];
 const MONOTONIC_GUARANTEE: &str = "fencing tokens rise";
 const DROP_GUARANTEE: &str = "a dropped bucket is gone (P4)";
 
-/// A request of a client.
 #[derive(Clone, Copy, Debug)]
 struct SentRequest {
     bucket: &'static str,
     key: &'static str,
-    /// The epoch of its node when it was sent.
+    /// The target node's configuration epoch when the request was sent.
     epoch: RingEpoch,
-    /// How many processes had died by then.
+    /// The run's crash count when the request was sent.
     crashes: u64,
-    /// How many tokens its key had given out by then.
+    /// The number of fencing tokens issued for the key before the request was sent.
     tokens_before: usize,
-    /// The creation of the bucket that has acknowledged it.
+    /// The creation epoch of the bucket that acknowledged the request.
     bucket_epoch: Option<RingEpoch>,
 }
 
-/// A version that a write was answered with.
+/// A fencing token: the version returned for a write.
 #[derive(Clone, Copy, Debug)]
 struct IssuedToken {
     version: u64,
-    /// The creation of its bucket.
+    /// The creation epoch of the bucket that issued the token.
     created: RingEpoch,
 }
 
-/// The buckets that each name has stood for, and the tokens of their keys.
+/// Every bucket that has existed under each name, and the fencing tokens issued for their keys.
 #[derive(Debug, Default)]
 pub(crate) struct FencingTokenOracle {
     epoch: RingEpoch,
@@ -58,7 +57,7 @@ pub(crate) struct FencingTokenOracle {
     buckets: BTreeMap<BucketId, (&'static str, RingEpoch)>,
     requests: Vec<SentRequest>,
     issued: BTreeMap<(&'static str, &'static str), Vec<IssuedToken>>,
-    /// For each bucket name and key, the context of the first write and the creation of its bucket.
+    /// For each bucket name and key: the bucket's creation epoch and the context of the first write.
     contexts: BTreeMap<(&'static str, &'static str), (RingEpoch, Bytes)>,
 }
 
@@ -78,8 +77,8 @@ impl FencingTokenOracle {
         }
     }
 
-    /// Records a request to a node that has adopted `epoch`. Returns its number, which a put has as its
-    /// value.
+    /// Records a request to a node that has adopted `epoch`. Returns the request's number, which a put writes
+    /// as its value.
     pub(crate) fn record_request(
         &mut self,
         bucket: &'static str,
@@ -99,7 +98,7 @@ impl FencingTokenOracle {
         self.requests.len() - 1
     }
 
-    /// Returns the tokens that a key has given out.
+    /// Returns the fencing tokens issued for a key.
     pub(crate) fn versions(&self, bucket: &'static str, key: &'static str) -> Vec<u64> {
         let issued = self.issued.get(&(bucket, key)).into_iter().flatten();
         issued.map(|issued| issued.version).collect()
@@ -110,7 +109,7 @@ impl FencingTokenOracle {
         self.issued.values().map(|issued| issued.len() as u64).sum()
     }
 
-    /// Returns the creation of the bucket that has answered with `context`. Fails if the node knew better.
+    /// Returns the creation epoch of the bucket that issued `context`. Fails if the node knew a successor.
     fn responding_bucket(
         &self,
         sent: SentRequest,
@@ -135,11 +134,11 @@ impl FencingTokenOracle {
                 format!("{sent:?} got a context of no bucket"),
             ));
         };
-        // A node that has died since may have started with an older directory.
+        // After a crash, the node may have restarted from an older data directory.
         if sent.crashes == crashes
             && named.any(|(_, (_, later))| created < *later && *later <= sent.epoch)
         {
-            let detail = format!("{sent:?} was answered by the dropped bucket of epoch {created}");
+            let detail = format!("{sent:?} was served by the dropped bucket of epoch {created}");
             return Err(Violation::new(DROP_GUARANTEE, at, detail));
         }
         Ok(created)
@@ -178,7 +177,7 @@ impl FencingTokenOracle {
         Some(self.contexts.get(&(bucket, key))?.1.clone())
     }
 
-    /// Checks that only the bucket which has issued that context acknowledges a write with it.
+    /// Checks that a write with the key's first context is accepted only by the bucket that issued it.
     fn check_context(
         &mut self,
         sent: SentRequest,
@@ -203,7 +202,7 @@ impl FencingTokenOracle {
 }
 
 impl World {
-    /// Checks the answer to the request with this number.
+    /// Checks the response to the request with this number.
     pub(crate) fn check_token(
         &mut self,
         number: usize,

@@ -5,7 +5,7 @@
 //! The same holds when a version vector is compacted: no version may be live that only the dropped entries
 //! cover.
 //!
-//! A collection also needs a stable ring and the confirmation of every member, and a tombstone must have
+//! A GC round also requires a stable ring and the confirmation of every member, and a tombstone must have
 //! reached `tombstone_age`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub struct GcEvent<'a> {
     pub state: &'a VersionSet,
     /// True if the record is deleted, false if its version vector is compacted.
     pub is_purge: bool,
-    /// The time of the collection.
+    /// The time of the purge or compaction, in simulated nanoseconds.
     pub at: u64,
 }
 
@@ -45,7 +45,7 @@ impl GcEvent<'_> {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
             Some((dot, _)) if self.is_purge => {
-                let detail = format!("{dot:?} of key {} is collected with its value", self.key);
+                let detail = format!("{dot:?} of key {} is purged with its value", self.key);
                 Err(Violation::new(GUARANTEE, self.at, detail))
             }
             Some(_) | None => Ok(()),
@@ -65,7 +65,7 @@ impl GcEvent<'_> {
             return Ok(());
         };
         let action = if self.is_purge {
-            "collected"
+            "purged"
         } else {
             "compacted in its version vector"
         };
@@ -89,7 +89,7 @@ pub fn check_not_resurrected(
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),
         Some((dot, _)) => {
-            let detail = format!("{dot:?} of key {key} was collected, and {holder} holds it live");
+            let detail = format!("{dot:?} of key {key} was purged, and {holder} holds it live");
             Err(Violation::new(GUARANTEE, at, detail))
         }
     }
@@ -116,7 +116,7 @@ impl GcFences {
         }
     }
 
-    /// Checks that the node `me` commits a collection only after all other members have confirmed its fence.
+    /// Checks that the node `me` commits a GC round only after all other members have confirmed its fence.
     pub(super) fn check_sent(
         &mut self,
         me: NodeId,
@@ -146,7 +146,7 @@ impl GcFences {
                 others.find(|member| !self.confirmed.contains(&(slot, gc_epoch, member.id)));
             if missing.is_some() || config.phase != Phase::Stable {
                 let detail = format!(
-                    "slot {slot} is collected in phase {:?}, unconfirmed by {missing:?}",
+                    "slot {slot} is purged in phase {:?}, unconfirmed by {missing:?}",
                     config.phase
                 );
                 return Err(Violation::new(GUARANTEE, at, detail));

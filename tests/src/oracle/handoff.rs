@@ -2,7 +2,7 @@
 //! it.
 //!
 //! At that moment, every owner holds the record's versions on its synced disk: every owner in the
-//! ring that the node knows, or in the newest ring. Otherwise a copy is lost for good.
+//! ring that the node knows, or in the newest ring. Otherwise a copy is lost permanently.
 
 use super::Violation;
 

@@ -33,10 +33,10 @@ use crate::{
     world::World,
 };
 
-/// How long after a node or a link has recovered every node must know that, in nanoseconds.
+/// The time within which all nodes must notice that a node or link has recovered, in nanoseconds.
 const SETTLE_TIME: u64 = 8_000_000_000;
 /// The shortest request timeout for which availability is checked, in nanoseconds. With less, a node may not
-/// have the time to notice silent peers.
+/// have the time to notice unresponsive peers.
 const TIMEOUT_MIN: u64 = 2_500_000_000;
 
 /// How long a node may take to notice which nodes it cannot reach, in nanoseconds.
@@ -53,11 +53,11 @@ struct NodeHealth {
     /// Since when the process has run with a disk that syncs at its usual speed. Disk reads may hang: the
     /// node must then serve its clients from other replicas.
     serving_since: Option<u64>,
-    /// Since when `serving_since` has held and the disk has also answered reads.
+    /// Since when the node has been serving and its disk has completed reads.
     readable_since: Option<u64>,
-    /// Since when `readable_since` has held and the disk has also accepted writes.
+    /// Since when the node has been readable and its disk has accepted writes.
     writable_since: Option<u64>,
-    /// Since when `writable_since` has held and the disk has also had plenty of free space.
+    /// Since when the node has been writable and its disk has had ample free space.
     has_space_since: Option<u64>,
     /// The last time at which the node ran with a full or slow disk; `u64::MAX` while it does.
     degraded_until: u64,
@@ -81,16 +81,16 @@ pub struct Health {
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
-    /// By serial number of a write, the justified rejections that coordinators have sent to its node.
+    /// The messages of the justified rejections of each forwarded write, by request serial number.
     rejections: BTreeMap<u64, Vec<String>>,
-    /// The excused refusals that no success has followed yet.
+    /// The exempted rejections on each route since its last success.
     streaks: BTreeMap<RequestRoute, RejectionStreak>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
     /// been a bug.
     pub required_successes: u64,
 }
 
-/// How healthy a node has to be. The degrees are the fields of `NodeHealth`.
+/// How healthy a node must be. Each level corresponds to a field of `NodeHealth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HealthLevel {
     Serving,
@@ -140,14 +140,14 @@ impl Health {
         }
     }
 
-    /// Returns whether a node may have answered a read that `began` then before it was registered. Such an
-    /// answer does not count, even if the node is registered by the time the read ends.
+    /// Returns whether a node was unregistered at any time since a read `began`. Its response may then not
+    /// count towards the quorum, even if it registers before the read ends.
     fn was_unregistered(&self, node: usize, began: u64) -> bool {
         self.nodes[node].unregistered_at >= Some(began)
     }
 
-    /// Returns whether an unknown outcome quotes a justified rejection. The text only identifies the
-    /// rejection that was sent, whatever its wording. A cause would also match the rejections of other keys.
+    /// Returns whether an `unknown_outcome` error quotes a justified rejection of this request. Compares the
+    /// recorded message text, because the error's `cause` would also match rejections for other keys.
     fn quotes_rejection(&self, serial: u64, error: &ErrorBody) -> bool {
         let mut sent = self.rejections.get(&serial).into_iter().flatten();
         error.code == ErrorCode::UnknownOutcome && sent.any(|text| error.message.contains(text))
@@ -163,7 +163,7 @@ impl Health {
         self.adoptions[node].insert(now, Arc::clone(config));
     }
 
-    /// Returns the epoch that a node had last adopted at the given time; zero for the founding one.
+    /// Returns a node's configuration epoch at the given time; zero for the initial configuration.
     pub(super) fn epoch_at(&self, node: usize, at: u64) -> u64 {
         let adopted = self.adoptions[node].range(..=at).next_back();
         adopted.map_or(0, |(_, config)| config.epoch.get())
@@ -288,7 +288,7 @@ impl World {
                 .any(|node| self.health.overloaded_at[*node] >= Some(since))
     }
 
-    /// Returns whether no fault has given `node` a reason to do without `replica` for the write `op`.
+    /// Returns whether `node` and `replica` were healthy and connected before and during the write `op`.
     pub(super) fn is_undisturbed_pair(&self, node: usize, replica: usize, op: &Op) -> bool {
         let since = op.started.saturating_sub(SETTLE_TIME);
         let pair = [node, replica];
@@ -303,7 +303,7 @@ impl World {
             })
     }
 
-    /// Counts a refusal by a node that may not know the owners of keys.
+    /// Counts an exemption for a rejection by a node that is unregistered or has an outdated ring.
     pub(crate) fn exempt_outdated_node(&self, waiting: &OpenRequest, response: &Response) {
         let attempt = &waiting.attempt;
         let is_checked = self.plain_key(&attempt.call).is_some()
@@ -317,8 +317,8 @@ impl World {
         }
     }
 
-    /// Checks the refusal of a request whose quorum `promised` does not model: a conditional write, or a
-    /// request that needs another site. It must succeed soon if all owners are healthy.
+    /// Checks the rejection of a request that `healthy_and_needed` does not model: a conditional write or a
+    /// cross-site request. A retry must succeed soon if all owners are healthy.
     fn check_unmodelled_rejection(
         &mut self,
         node: usize,
@@ -347,7 +347,7 @@ impl World {
         );
     }
 
-    /// Checks a node's answer: a request may be refused only if too few nodes were healthy.
+    /// Checks a node's response: a request may be rejected only if too few nodes were healthy.
     pub(crate) fn check_availability(
         &mut self,
         node: usize,
@@ -356,7 +356,7 @@ impl World {
     ) {
         let is_read = matches!(waiting.attempt.call, Call::Read(_));
         let error = if let Response::Error(error) = response {
-            // This is the response that the client asked for.
+            // The client cancelled the request, so this error is expected.
             if self.health.cancelled.contains(&waiting.attempt.serial)
                 && error.cause == Some(Cause::Cancelled)
             {
@@ -365,7 +365,7 @@ impl World {
             if is_read && !self.faults_on {
                 return self.check_final_read_error(node, waiting, error);
             }
-            // `check_op_id_date` judges whether the key may have forgotten a write.
+            // `check_op_id_date` validates rejections for expired operation ids.
             if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
@@ -391,7 +391,7 @@ impl World {
         if error.is_none() {
             self.health.streaks.remove(&route);
         }
-        // A site serves by itself what asks for no other site, in a bucket with three replicas there.
+        // A request is local if it requires no other site, and its own site has three replicas.
         let is_local = !self.options.sites.is_on()
             || self.sites_of(node, &waiting.attempt) != u8::MAX
                 && self.local_owners(node, key).len() == 3;
@@ -453,8 +453,8 @@ impl World {
         }
     }
 
-    /// Returns whether a read with a context has seen a replica return while it waited. Only
-    /// that replica may have had what the session has seen; without it, the answer would be `stale`.
+    /// Returns whether a replica recovered while a session read was waiting. It may be the only replica with
+    /// the session's writes; had it stayed down, the error would be `stale`.
     fn session_awaited_replica(&self, node: usize, key: u32, waiting: &OpenRequest) -> bool {
         let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         let has_returned = |owner: &usize| {
@@ -471,7 +471,7 @@ impl World {
     fn check_stall(&mut self, node: usize, key: u32, waiting: &OpenRequest) {
         let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         let is_degraded = |health: &NodeHealth| began < health.degraded_until;
-        // No other replica may have what the session has seen, and nobody watches this one until it is asked.
+        // A session read may need a remote replica, whose failure is only detected once it is contacted.
         let is_far_and_away =
             |owner: &usize| !self.is_same_site(node, *owner) && self.is_unreachable(node, *owner);
         let may_need_far_replica = has_session(&waiting.attempt.request)
@@ -491,14 +491,13 @@ impl World {
         }
     }
 
-    /// Returns whether a replica is dead or paused while `node` answers. The process of `node` itself only
-    /// seems so: its state machine is lent out while its outputs are handled.
+    /// Returns whether a replica is dead or paused. Excludes `node`, which only appears down because its
+    /// state machine is taken out of its process while its outputs are handled.
     fn is_down(&self, node: usize, replica: usize) -> bool {
         replica != node && !self.processes[replica].is_up()
     }
 
-    /// Returns whether a replica cannot answer a node, because it is dead or cut off in either
-    /// direction.
+    /// Returns whether a replica is down, or partitioned from `node` in either direction.
     fn is_unreachable(&self, node: usize, replica: usize) -> bool {
         let is_cut = |from, to| self.network.is_cut(from, to);
         self.is_down(node, replica) || is_cut(node, replica) || is_cut(replica, node)
@@ -507,7 +506,7 @@ impl World {
     /// Returns the nodes that a read can count on: replicas that this node can reach, whether or not they can
     /// reach each other, and in a sloppy bucket one other member for each replica that is dead or cut off.
     fn readable_nodes(&self, node: usize, read: &PendingRead, began: u64, since: u64) -> NodeCount {
-        // A majority read repairs stale replicas before it answers, so it needs replicas whose disks accept
+        // A majority read repairs stale replicas before it responds, so it needs replicas whose disks accept
         // writes.
         let owners = &self.local_owners(node, read.key);
         let level = if owners.len() < 2 * usize::from(read.r) {
@@ -554,8 +553,8 @@ impl World {
             || self.health.quotes_rejection(attempt.serial, error)
     }
 
-    /// Records a coordinator's justified rejection of a write for its date, or for too many siblings. It is
-    /// judged when it is sent, because the siblings may be replaced before it reaches `forwarder`.
+    /// Records a coordinator's justified rejection of a write for a future date or too many siblings. It is
+    /// validated at send time, because the siblings may be replaced before it reaches `forwarder`.
     pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
         let Message::Forwarded {
             response: response @ Response::Error(error),
@@ -579,7 +578,7 @@ impl World {
     }
 
     /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further
-    /// sibling may be refused.
+    /// sibling may be rejected.
     fn has_many_siblings(&self, key: u32) -> bool {
         let owners = self.layout.owners[index_of(key)].iter();
         let records = owners.filter_map(|node| self.record(*node, key));
@@ -594,7 +593,7 @@ impl World {
         })
     }
 
-    /// Checks a read that failed after all faults have ended. A key with a damaged or lost copy is
+    /// Checks a read that failed after all faults have ended. A key with a corrupt or lost copy is
     /// exempt, because its repair may begin only with this read.
     fn check_final_read_error(&mut self, node: usize, waiting: &OpenRequest, error: &ErrorBody) {
         let Call::Read(read) = &waiting.attempt.call else {
@@ -653,8 +652,8 @@ impl World {
         }
     }
 
-    /// Returns the nodes that were healthy from `settled` nanoseconds before a request on, and the nodes that
-    /// it needs. Returns `None` if the request may fail whatever their health.
+    /// Returns how many nodes have been healthy since `settled` nanoseconds before the request, and how many
+    /// the request needs. Returns `None` if the request may fail regardless.
     fn healthy_and_needed(
         &self,
         node: usize,
@@ -712,7 +711,7 @@ impl World {
         if with_space == 0 && !stands_in && !op.delete {
             return None;
         }
-        // Fallback nodes stand in only for unreachable replicas, not for replicas that answer with a refusal.
+        // Fallbacks substitute only for unreachable replicas, not for replicas that reject the write.
         let is_there = |owner: usize| {
             self.processes[owner].is_up() && began < self.health.nodes[owner].degraded_until
         };
@@ -730,7 +729,7 @@ impl World {
     }
 }
 
-/// Returns whether a request is a get that must find what its session has seen.
+/// Returns whether a request is a get with session contexts.
 fn has_session(request: &Request) -> bool {
     matches!(request, Request::Get(get) if !get.session_contexts.is_empty())
 }

@@ -1,6 +1,6 @@
-//! W6, W7: a hint that counts for a write is on a synced disk. It is deleted only when its owner has the
-//! contents on a synced disk. When all faults have ended, no hint is left. Nobody keeps hints for a replica
-//! that is only overloaded.
+//! W6, W7: a hint that counts towards a quorum is durable, and is deleted only when its owner has durably
+//! stored its writes. No hints remain after all faults have ended. No hints are stored for a replica that is
+//! merely overloaded.
 //!
 //! The `durability` oracle checks at every acknowledgement that the counted hints are on disk. While the ring
 //! changes, a hint may go to other nodes than its owner; then any of them may cover it.
@@ -20,7 +20,7 @@ pub struct DeletedHint<'a> {
     pub key: u32,
     /// The time of the deletion.
     pub at: u64,
-    /// Whether the hint's contents are on the disks of the nodes that must have them.
+    /// Whether the hint's writes are on the disks of the nodes that must have them.
     pub is_delivered: bool,
 }
 
@@ -40,7 +40,7 @@ pub fn check_delivered(hint: &DeletedHint<'_>) -> CheckResult {
     Err(Violation::new(GUARANTEE, *at, detail))
 }
 
-/// Reports that a fallback was used for a replica that answers.
+/// Reports that a fallback was used for a replica that is overloaded but responsive.
 #[must_use]
 pub fn hinted_despite_overload(coordinator: &str, at: u64) -> Violation {
     let detail = format!("{coordinator} used a fallback for a replica that is overloaded");

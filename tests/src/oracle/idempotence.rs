@@ -1,8 +1,8 @@
 //! P6, W5: a retry with the same operation id takes effect once.
 //!
-//! No answer lists one operation twice. A retry may be minted again, because it proceeds when no
-//! quorum answers; only its effect counts. After all replicas agree, no live operation may have
-//! been seen by the author of another live one.
+//! No response lists one operation twice. A retry may get a second dot, because it proceeds when no quorum
+//! responds; only its effect matters. After convergence, no live write may be in the context of another live
+//! write.
 
 use std::collections::BTreeMap;
 
@@ -22,16 +22,16 @@ pub const OP_ID_WINDOW: usize = 32;
 pub(super) const OP_ID_FORGOTTEN: &str =
     "the id of a write that was applied twice may be forgotten";
 
-/// Checks that a write is refused for a reused operation id only if the id was reused.
+/// Checks that a write is rejected for a reused operation id only if the id was reused.
 pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     if code != ErrorCode::OpIdReused || history.op(index).reuse != IdReuse::No {
         return Ok(());
     }
-    let detail = format!("{index:?} is refused as a reused id, and nobody reused it");
+    let detail = format!("{index:?} is rejected as a reused id, and nobody reused it");
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Checks that a coordinator which holds a value does not take another write with its id for a retry.
+/// Checks that a different write with a live value's operation id is not mistaken for a retry.
 pub(super) fn check_reuse_of_live_id(
     history: &History,
     index: OpIndex,
@@ -49,10 +49,10 @@ pub(super) fn check_reuse_of_live_id(
     Ok(())
 }
 
-/// Checks the case that a different write was acknowledged under the operation id of an earlier one, which
-/// nodes should refuse. It is tolerated if replicas may have forgotten the id, or if they know only the id
-/// and so take the second write for a retry. A retry also proceeds if no replica with the id responds:
-/// `is_disturbed` says whether a fault may have hidden one.
+/// Checks the acknowledgement of a different write under a reused operation id, which nodes should reject. It
+/// is exempt if replicas may have forgotten the id, or retain only the id and so mistake the write for a
+/// retry. A retry also proceeds if no replica with the id responds; `is_disturbed` says whether a fault may
+/// have caused that.
 pub fn check_reused_id(
     history: &History,
     index: OpIndex,
@@ -91,7 +91,7 @@ pub fn check_reused_id(
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
-/// Checks that an answer lists no two siblings of one operation, unless the id was used for two writes.
+/// Checks that a response lists no two siblings of one operation, unless the id was used for two writes.
 pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     let ops = listing.ops.iter().copied();
     let mut ops: Vec<_> = ops

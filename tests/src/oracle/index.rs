@@ -1,6 +1,6 @@
-//! Indexes. On disk, a built index has at least the entries of all stored values, and in the end no others.
-//! An answer has no false hit, and no miss of a value that a quorum read must return.
-//! The same holds for the values that the index has skipped.
+//! Checks indexes. On disk, a built index has an entry for every stored term, and eventually no others. A
+//! query returns no false hit, and misses no value that a quorum read must return. The same holds for the
+//! list of skipped values.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ use crate::{
 };
 
 const DISK_GUARANTEE: &str = "index on disk (P1)";
-const QUERY_GUARANTEE: &str = "index answers (P3)";
+const QUERY_GUARANTEE: &str = "index queries (P3)";
 
 impl World {
     /// Returns the id of the index in the newest configuration, if there is one.
@@ -64,7 +64,7 @@ impl World {
         index_terms::is_skipped(value?).then(|| index::entry_key(id, index::SKIPPED_TERM, record))
     }
 
-    /// Returns the entries that the records on a disk need. The operations say which terms they have.
+    /// Returns the index entries that a node's records require, taking their terms from the history.
     fn needed_entries(&self, node: usize, id: u64) -> BTreeSet<Bytes> {
         let mut needed = BTreeSet::new();
         for (key, record) in (0..)
@@ -87,7 +87,7 @@ impl World {
         needed
     }
 
-    /// Checks that a disk that calls the index built has all its entries.
+    /// Checks that a node which has marked the index as built has all required entries.
     pub(crate) fn check_index_entries(&mut self, node: usize) {
         let disk = &self.processes[node].disk;
         let built = disk
@@ -104,7 +104,7 @@ impl World {
         }
     }
 
-    /// Returns the entries that nodes have and their records do not need, each with its node.
+    /// Returns the index entries that match no stored value, as (node, entry).
     pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
         let id = self.index_id();
         let is_of_other_index = |entry: &Bytes| {
@@ -128,8 +128,8 @@ impl World {
         surplus
     }
 
-    /// Returns the places of an operation's terms in the range of a query. `value` differs from the
-    /// operation's own if a client has reused its id.
+    /// Returns the index positions of an operation's terms that match a query. `value` differs from the
+    /// operation's own value if a client has reused its id.
     fn positions(
         &self,
         query: &SentQuery,
@@ -152,7 +152,7 @@ impl World {
             .map(|entry| entry.slice(size_of::<u64>()..))
     }
 
-    /// Checks a page of an index.
+    /// Checks a page of an index query for false hits, misses and order.
     pub(super) fn check_index_hits(&mut self, query: &SentQuery, page: &QueryReply) -> CheckResult {
         let now = self.now;
         let violation = |problem: String| {
@@ -207,8 +207,8 @@ impl World {
         }
     }
 
-    /// True if a page must have a key: a value that the read must see has a term in it, and nothing may have
-    /// replaced that value. An earlier page may have had the key for another term.
+    /// Returns whether a page must contain a key, because a required value has a term in the page's range.
+    /// Excludes keys that an earlier page may have returned for another term.
     fn must_be_in_page(&self, query: &SentQuery, page: &QueryReply, read: &PendingRead) -> bool {
         let writes = self.history.dots[index_of(read.key)].values();
         let positions = |op: OpIndex| self.positions(query, op, self.history.op(op).value.as_ref());
@@ -227,7 +227,7 @@ impl World {
             )
     }
 
-    /// Returns the missing values that a read must see, and that nothing may have replaced.
+    /// Returns the writes matching `is_missing` that a read must see and that cannot have been replaced.
     pub(super) fn required_values(
         &self,
         read: &PendingRead,

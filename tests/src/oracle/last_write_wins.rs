@@ -1,10 +1,10 @@
-//! P1 with last-write-wins: an acknowledged write is replaced only by one with a greater timestamp (*stamp*).
-//! In the end, every key holds a write whose stamp is at least that of every write acknowledged for it.
+//! P1 with last-write-wins: an acknowledged write is replaced only by one with a greater timestamp. Each
+//! key's final timestamp is at least that of every write acknowledged for it.
 //!
-//! P3: with R + W > N, a read shows no write with a smaller stamp than one established before it
-//! began, and nothing that an acknowledged write had seen and replaced.
+//! P3: with R + W > N, a read returns nothing older than a write that was acknowledged or read by a quorum
+//! before it began, and nothing that an acknowledged write had seen and replaced.
 //!
-//! Nodes report stamps when they mint. A write that was minted twice counts by its smaller stamp.
+//! Nodes report a timestamp with each dot. For a write that was applied twice, the lower one counts.
 
 use quorate_core::model::versions::HlcTimestamp;
 
@@ -73,7 +73,7 @@ impl LwwOracle {
     }
 
     /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
-    /// returned version, or the delete or expired value that the answer hides.
+    /// returned version, or the delete or expired value that the response hides.
     pub fn check_read(
         history: &History,
         session: &ReadOracle,
@@ -127,7 +127,7 @@ impl LwwOracle {
         for (timestamp, known) in &read.lww_frontier {
             if reached < Some(*timestamp) && session.must_see(read.key, read.r, known) {
                 let detail = format!(
-                    "a read of key {} with r = {} started at {} shows {shown:?} with stamp \
+                    "a read of key {} with r = {} started at {} shows {shown:?} with timestamp \
                      {reached:?}, below that of {known:?}, {timestamp}",
                     read.key, read.r, read.started
                 );
@@ -152,7 +152,7 @@ pub fn check_final_state(
             && !exempt_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
         {
             let detail = format!(
-                "{:?} of key {} was acknowledged with stamps {:?}, and {stored:?} is left",
+                "{:?} of key {} was acknowledged with timestamps {:?}, and {stored:?} is left",
                 OpIndex(number),
                 op.key,
                 op.timestamps

@@ -1,9 +1,9 @@
-//! Strong keys are linearizable: every answer fits one order of the operations, in which each takes
-//! effect between its request and its answer.
+//! Checks that strong keys are linearizable: all responses are consistent with one total order of the
+//! operations, in which each takes effect between its request and its response.
 //!
-//! The oracle records the history of each key, and searches for such an order at the end of the run
-//! (Wing and Gong, 1993, with the memory of states by Lowe, 2016). An operation without an answer may
-//! take effect at any time, or never. No history is excused: a search that takes too long fails, too.
+//! The oracle records each key's history, and searches for such an order at the end of the run (Wing and
+//! Gong, 1993, with the memoization of Lowe, 2016). An operation without a response may take effect at any
+//! time, or never. There are no exemptions: exceeding the search limit is a failure too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ pub enum RegisterOp {
     Set(Option<Bytes>, Precondition),
     /// Writes a value that expires.
     SetWithTtl(Bytes),
-    /// Gives the value a ttl that outlasts the run. It is refused if there is no value.
+    /// Gives the value a TTL that outlasts the run. It is rejected if there is no value.
     Renew,
     /// Deletes the value if there is one, and changes nothing otherwise.
     DeleteIfPresent,
@@ -50,7 +50,7 @@ pub enum RegisterOp {
     Patch(Bytes, Precondition),
 }
 
-/// The answer that a client received for an operation on a strong key.
+/// The response that a client received for an operation on a strong key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpResult {
     /// The value, and its version if the client learns it.
@@ -58,7 +58,7 @@ pub enum OpResult {
     /// The write took effect. The fields are the key's new version, if the client learns it, and the result
     /// of an increment.
     Applied(Option<u64>, Option<i64>),
-    /// The write was refused, because its precondition does not hold.
+    /// The write was rejected, because its precondition does not hold.
     Rejected,
 }
 
@@ -70,7 +70,7 @@ impl OpResult {
         }
     }
 
-    /// Returns this answer without its version, as a client sees it whose protocol has no versions.
+    /// Returns this result without its version, as a Redis client would see it.
     #[must_use]
     pub fn without_version(self) -> Self {
         match self {
@@ -88,22 +88,22 @@ struct RegisterState {
     /// The key's version if `is_version_exact` is set, and otherwise a lower bound for it.
     version: u64,
     is_version_exact: bool,
-    /// True if the value has a ttl, and so may expire at any time.
+    /// True if the value has a TTL, and so may expire at any time.
     expiring: bool,
 }
 
 /// A prefix of a candidate linearization.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct PartialHistory {
-    /// How many of the clients' answers, taken in order of time, this partial linearization explains.
+    /// How many of the clients' responses, taken in order of time, this partial linearization explains.
     responses_matched: usize,
-    /// The operations that this partial linearization includes although their answers come later or never.
+    /// The operations that this partial linearization includes although their responses come later or never.
     /// Sorted.
     linearized_early: Vec<u32>,
     state: RegisterState,
 }
 
-/// The moment at which a client got an answer.
+/// The moment at which a client got a response.
 #[derive(Debug)]
 struct ResponseEvent {
     op: u32,
@@ -112,16 +112,16 @@ struct ResponseEvent {
     concurrent: Vec<u32>,
 }
 
-/// A floor that the members have agreed on for the versions of the bucket.
+/// An agreed lower bound for new versions in the bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionFloor {
-    /// The floor.
+    /// The number that all new versions exceed.
     pub version: u64,
     /// When the first node adopted it, in simulated nanoseconds.
     pub at: u64,
 }
 
-/// The operations and answers on one strong key, for the linearizability check.
+/// The operations and responses on one strong key, for the linearizability check.
 #[derive(Debug, Default)]
 pub struct Register {
     /// All operations that may have taken effect.
@@ -132,16 +132,16 @@ pub struct Register {
     unknown_outcomes: u32,
     /// The values that clients have read from the key.
     values_read: BTreeSet<Bytes>,
-    /// True if any answer told its client the key's version number.
+    /// Whether any response included the key's version number.
     has_versions: bool,
-    /// The floors of the bucket, in ascending order.
+    /// The version floors of the bucket, in ascending order.
     pub(crate) floors: Vec<VersionFloor>,
 }
 
 impl RegisterState {
     fn write(&self, value: Option<Bytes>) -> Self {
         Self {
-            // After a tombstone is collected, the key's next version is higher by an unknown amount.
+            // After a tombstone is purged, the key's next version is higher by an unknown amount.
             is_version_exact: self.is_version_exact && self.value.is_some() && value.is_some(),
             version: self.version + 1,
             value,
@@ -149,7 +149,7 @@ impl RegisterState {
         }
     }
 
-    /// Returns the possible states after an operation, each with the answer that its client must get.
+    /// Returns the possible states after an operation, each with the response that its client must get.
     fn successors(&self, action: &RegisterOp) -> Vec<(Self, OpResult)> {
         let mut ends = self.successors_unexpired(action);
         if self.expiring {
@@ -158,7 +158,7 @@ impl RegisterState {
         ends
     }
 
-    /// Returns the possible states and answers after an operation, assuming that the value has not expired.
+    /// Returns the possible states and responses after an operation, assuming that the value has not expired.
     fn successors_unexpired(&self, action: &RegisterOp) -> Vec<(Self, OpResult)> {
         let done = |state: Self, number| {
             let result = OpResult::Applied(Some(state.version), number);
@@ -238,8 +238,8 @@ impl RegisterState {
         }
     }
 
-    /// Updates what is known of the key's version from the version in an answer. Returns false if the
-    /// answer contradicts the state.
+    /// Updates what is known of the key's version from the version in a response. Returns false if the
+    /// response contradicts the state.
     fn observe_version(&mut self, version: u64) -> bool {
         let fits = if self.is_version_exact {
             version == self.version
@@ -252,7 +252,7 @@ impl RegisterState {
     }
 }
 
-/// Returns a value after a patch, with its names in order; none if the value is no JSON.
+/// Returns the patched value with sorted field names, or `None` if the value is not JSON.
 fn patched(value: Option<&[u8]>, patch: &[u8]) -> Option<Bytes> {
     let mut value = serde_json::from_slice(value.unwrap_or(b"{}")).ok()?;
     merge_patch(&mut value, &serde_json::from_slice(patch).ok()?);
@@ -260,7 +260,7 @@ fn patched(value: Option<&[u8]>, patch: &[u8]) -> Option<Bytes> {
     Some(value.to_string().into())
 }
 
-/// The algorithm of RFC 7396. The oracle does not trust the product's own.
+/// Applies a JSON merge patch (RFC 7396), independently of the implementation under test.
 pub(crate) fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(fields) = patch else {
         return target.clone_from(patch);
@@ -281,7 +281,7 @@ fn parse_number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// Returns whether a client's answer is the one that the order of operations demands. Versions are
+/// Returns whether a client's response is the one that the order of operations demands. Versions are
 /// compared by [`RegisterState::observe_version`].
 fn results_match(expected: &OpResult, result: &OpResult) -> bool {
     match (expected, result) {
@@ -298,7 +298,7 @@ impl Register {
         self.pending.insert(op);
     }
 
-    /// Records the answer to an operation.
+    /// Records the response to an operation.
     pub fn record_result(&mut self, op: u32, result: OpResult, at: u64) {
         self.pending.remove(&op);
         self.has_versions |= result.version().is_some();
@@ -328,10 +328,10 @@ impl Register {
         UNKNOWN_OUTCOMES_MAX <= self.unknown_outcomes
     }
 
-    /// Searches for an order of the operations that explains all answers.
+    /// Searches for an order of the operations that explains all responses.
     pub fn check(&self) -> CheckResult {
         // Remembers the search states already visited. The map's key is a partial linearization without its
-        // unanswered operations; the value lists the sets of unanswered operations already tried with it.
+        // pending operations; the value lists the sets of pending operations already tried with it.
         let mut seen: BTreeMap<PartialHistory, Vec<Vec<u32>>> = BTreeMap::new();
         let mut count = 0;
         let mut stack = vec![PartialHistory::default()];
@@ -345,8 +345,8 @@ impl Register {
                 .extract_if(.., |op| !self.results.contains_key(op));
             let used: Vec<u32> = used.collect();
             let tried = seen.entry(responded).or_default();
-            // Skip this state if it was already tried with a subset of its unanswered operations. They are
-            // optional, so including more of them cannot explain more answers.
+            // Skip this state if it was already tried with a subset of its pending operations. They are
+            // optional, so including more of them cannot explain more responses.
             if !tried
                 .iter()
                 .any(|fewer| fewer.iter().all(|op| used.contains(op)))
@@ -367,7 +367,7 @@ impl Register {
         Err(Violation::new(GUARANTEE, at, detail))
     }
 
-    /// Merges states that no answer can tell apart. Otherwise every order of unanswered appends would
+    /// Merges states that no response can tell apart. Otherwise every order of pending appends would
     /// be a state of its own.
     fn merge_equivalent_states(&self, state: &mut RegisterState) {
         if !self.has_versions {
@@ -384,8 +384,8 @@ impl Register {
         }
     }
 
-    /// Returns the possible states and answers after an operation that takes effect by the time `at`. A write
-    /// raises the version by one, or above a floor that is agreed on by then.
+    /// Returns the possible states and responses after an operation that takes effect by the time `at`. A
+    /// write raises the version by one, or above a floor that is agreed on by then.
     fn outcomes(
         &self,
         before: &RegisterState,

@@ -66,7 +66,7 @@ pub fn check_omitted_key(
     }
 }
 
-/// Reports that a page has a key which the next page or range has again.
+/// Reports a key beyond the end of its page, which the next page or token range would repeat.
 pub fn key_beyond_page_end(read: &PendingRead, at: u64) -> CheckResult {
     let detail = format!("a page has key {}, which lies beyond its end", read.key);
     Err(Violation::new(GUARANTEE, at, detail))
@@ -74,6 +74,6 @@ pub fn key_beyond_page_end(read: &PendingRead, at: u64) -> CheckResult {
 
 /// Reports that a listing of keys does not end.
 pub fn never_finished(at: u64) -> CheckResult {
-    let detail = "no listing of all keys at rest".to_owned();
+    let detail = "a full listing does not finish after all faults".to_owned();
     Err(Violation::new(GUARANTEE, at, detail))
 }

@@ -73,7 +73,7 @@ impl ReplicaLocator {
             .is_some_and(|bucket| bucket.info.w > 1)
     }
 
-    /// Returns whether this is the id of served, retained or half-loaded contents of the bulk-loaded bucket.
+    /// Returns whether the id belongs to any generation of the bulk-loaded bucket.
     pub(crate) fn is_bulk_loaded(&self, bucket: BucketId) -> bool {
         self.catalogue
             .name(bucket)
@@ -93,7 +93,7 @@ impl ReplicaLocator {
         self.in_ring(world, &self.read_ring, key)
     }
 
-    /// Returns the old and the new replicas. Those that stay are listed twice.
+    /// Returns the owners in the old and the new ring. A node in both is listed twice.
     pub(crate) fn in_any_ring(&self, world: &World, key: &RecordKey) -> Vec<usize> {
         let rings = self.other_ring.iter().chain([&self.read_ring]);
         rings.flat_map(|it| self.in_ring(world, it, key)).collect()
@@ -140,7 +140,7 @@ impl World {
         gaps.into_iter().any(|gap| contains(gap, key))
     }
 
-    /// Returns the versions of a node's record that have a value. Tombstones may be collected at any time.
+    /// Returns the versions of a node's record that have a value. Tombstones may be purged at any time.
     fn values_on(&self, node: usize, key: &RecordKey) -> Vec<Dot> {
         self.copy_on(node, key).map_or_else(Vec::new, |record| {
             let siblings = record.version_set.siblings();
@@ -149,7 +149,7 @@ impl World {
         })
     }
 
-    /// Records which values the refill of a record that `node` has just lost can find.
+    /// Records the other replicas' values of a record that `node` has just lost. The refill must fetch them.
     pub(super) fn expect_refill(&mut self, node: usize, key: RecordKey) {
         let mut copies = Vec::new();
         for other in ReplicaLocator::new(self.rings.newest()).serving(self, &key) {

@@ -1,7 +1,7 @@
-//! Due work. At any time, a disk has the row of each expiring value, tombstone and long version vector.
+//! Checks that the due-work index has a row for every expiring value, tombstone and long version vector.
 //!
-//! The scrub cannot hide a wrong cursor, since it acts only on rows that are missing. It adds those of values
-//! and tombstones only when they are overdue, long after this oracle has looked.
+//! The scrub cannot mask a wrong cursor, because it only adds missing rows. For values and tombstones it does
+//! so only once they are overdue, long after this oracle has checked.
 
 use quorate_core::storage::{
     RecordKey, Table,
@@ -15,7 +15,7 @@ use crate::world::World;
 const GUARANTEE: &str = "due work (P4)";
 
 impl World {
-    /// Checks that the records on a disk have their rows.
+    /// Checks that every record on a node's disk has its rows in the due-work index.
     pub(crate) fn check_due_rows(&mut self, node: usize) {
         if let Some((task, key)) = self.missing_due_row(node) {
             let detail = format!("{} lacks {task:?} for {key:?}", self.processes[node].name);

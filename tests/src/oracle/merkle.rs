@@ -9,7 +9,7 @@ use crate::{oracle::resource_limits::QueueGauge, process::Process};
 
 pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
 
-/// Returns the first difference between the trees of two replicas; none if all agree.
+/// Returns the first difference between the trees of two replicas; `None` if all agree.
 #[must_use]
 pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Option<String> {
     let processes: Vec<&Process> = processes.into_iter().collect();
@@ -66,7 +66,7 @@ pub fn check_against_store(process: &Process, at: u64) -> CheckResult {
     }
 }
 
-/// Checks that the tree that a process would load at its start matches its store.
+/// Checks that the persisted Merkle tree, which a process reads at startup, matches its store.
 pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
     let (Some(node), Some(objects)) = (&process.machine, process.disk.objects()) else {
         return Ok(());
@@ -80,7 +80,7 @@ pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
     })
 }
 
-/// Reports that a Merkle tree did not match its store, although no disk was damaged.
+/// Reports that a Merkle tree did not match its store, although no disk was corrupted.
 pub fn mismatch(node: &str, leaves: u64, at: u64) -> CheckResult {
     let detail = format!("{node}: {leaves} leaves did not follow the store");
     Err(Violation::new(GUARANTEE, at, detail))
@@ -108,7 +108,7 @@ pub fn comparisons(process: &Process) -> Vec<u64> {
         .unwrap_or_default()
 }
 
-/// Returns whether one of the comparisons `begun` goes on, or the node works for another node's.
+/// Returns whether any anti-entropy session in `begun` is still running, or the node serves a peer's.
 #[must_use]
 pub fn is_comparing(process: &Process, begun: &[u64]) -> bool {
     let mut levels = process.gauges().into_iter();

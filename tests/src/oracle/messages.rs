@@ -1,8 +1,7 @@
-//! The message oracle: checks what nodes say to each other, without any client.
+//! Checks peer messages, independently of any client.
 //!
-//! It compares each message with what the sender was told before, or with what is on its disk. So
-//! it finds a mistake long before a client misses a value. This file also keeps the history that
-//! these checks need.
+//! Each message is compared with the messages that its sender has received, or with the sender's disk. This
+//! detects a bug long before a client misses a value.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +46,7 @@ struct ReceivedWrite {
     /// The newest ring epoch that the sender or the receiver knew when the write arrived.
     newest_epoch: RingEpoch,
     token: u64,
-    /// Set if the node must refuse the write because it was read before the node lost its data directory.
+    /// Set if the node must reject the write because it was read before the node lost its data directory.
     /// Holds the lowest GC epoch that the node may accept.
     min_gc_epoch: Option<GcEpoch>,
     /// How many acknowledgements the node may still send for this write: its acceptable deliveries, minus the
@@ -62,8 +61,8 @@ type RecordInRequest = (NodeId, RpcId, usize);
 #[derive(Debug, Default)]
 struct ProcessState {
     began: u64,
-    /// True once another node has answered this process's start-up announcement. The only member of a ring
-    /// has nobody to ask, and stays accepted when the ring grows.
+    /// Whether a peer has responded to this process's startup announcement. A sole member needs no response,
+    /// and stays registered when the ring grows.
     is_registered: bool,
     /// True if the process started on a data directory whose outdated records were not all set aside
     /// (quarantined) yet.
@@ -94,7 +93,7 @@ impl MessageOracle {
         self.lost_at.insert(node, at);
     }
 
-    /// Records that a node has minted a version for an operation.
+    /// Records that a node has created a version for an operation.
     pub fn record_applied(&mut self, node: usize, index: OpIndex) {
         let coordinator = self.coordinators.entry(index).or_insert(Some(node));
         *coordinator = coordinator.filter(|known| *known == node);
@@ -164,14 +163,14 @@ impl World {
             }
         } else if let Message::ReadRange { id, epoch, request } = message
             && let RangeKind::Digest { .. } = request.kind
-            // A digest names only its first record.
+            // A digest request identifies only its first record.
             && let Some(first) = RecordKey::parse(&request.keys.start)
         {
             self.record_received_write(node, (from, *id, 0), *epoch, first.token, None);
         }
     }
 
-    /// Records that a node is asked to store a record or, without a GC epoch, to confirm one that it has.
+    /// Records a request to store a record or, if `gc_epoch` is `None`, to confirm that it is stored.
     fn record_received_write(
         &mut self,
         node: usize,
@@ -191,7 +190,7 @@ impl World {
         if epoch < config.epoch && !config.accepts_epoch(epoch, Token::new(token)) {
             return;
         }
-        // A node that lost its data directory must refuse records that were read before the loss.
+        // A node that lost its data directory must reject records that were read before the loss.
         let lost = self.rings.current_loss(process.id);
         let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
         let least = least.filter(|least| {
@@ -244,7 +243,7 @@ impl World {
     fn check_sent_message(&mut self, node: usize, machine: &Node, to: NodeId, message: &Message) {
         #[expect(
             clippy::wildcard_enum_match_arm,
-            reason = "the rest is nothing that a node has to stand by"
+            reason = "other messages need no check"
         )]
         let result = match message {
             Message::Replicated {
@@ -298,7 +297,7 @@ impl World {
                         ..
                     },
                 ..
-            } => self.check_registered(node, machine.view().config(), "agrees to collect"),
+            } => self.check_registered(node, machine.view().config(), "votes for a purge"),
             Message::Ring {
                 message:
                     RingMessage::Voted {
@@ -333,7 +332,7 @@ impl World {
         config: &ClusterConfig,
         position: RecordInRequest,
     ) -> CheckResult {
-        self.check_registered(node, config, "gives a receipt")?;
+        self.check_registered(node, config, "acknowledges a write")?;
         let known = &mut self.message_oracle.process(node).received;
         let Some(received) = known.get(&position).copied() else {
             return Ok(());
@@ -365,8 +364,8 @@ impl World {
         }
     }
 
-    /// Checks that a process may acknowledge writes: another node has answered its start-up
-    /// announcement, and no quarantine of its data directory is in progress.
+    /// Checks that a process may acknowledge writes: a peer has responded to its startup announcement, and no
+    /// quarantine of its data directory is in progress.
     fn check_registered(
         &mut self,
         node: usize,
@@ -375,7 +374,7 @@ impl World {
     ) -> CheckResult {
         let me = self.processes[node].id;
         let state = self.message_oracle.process(node);
-        // After this time, a node may serve although nobody has answered its start-up announcement.
+        // After this time, a node may serve without a response to its startup announcement.
         let client_timeout = nanos(self.options.limits.registration_wait) / 10 * 9;
         let is_new = self.now < state.began + client_timeout;
         let is_unregistered = is_new
@@ -532,7 +531,7 @@ impl World {
         };
         let vector = gone.version_set.version_vector();
         let purged = self.gc_vectors.get(&number);
-        // An empty record replaces a damaged one that no other replica has.
+        // An empty record replaces a corrupt one that no other replica has.
         if vector.is_empty() || purged.is_some_and(|purged| purged.dominates(vector)) {
             return Ok(());
         }
@@ -563,7 +562,7 @@ impl World {
         if exempt_if(
             lacks.iter().any(is_lost),
             handoff::GUARANTEE,
-            "a copy was damaged",
+            "a copy was corrupted",
         ) {
             return Ok(());
         }
@@ -611,8 +610,8 @@ impl World {
             };
             let key = self.history.op(index).key;
             let w = self.history.op(index).w;
-            // A fallback or a former replica may have handed its copy over and deleted it. That is fine if W
-            // nodes still hold the write, or have lost it where the coordinator cannot know that.
+            // A fallback or former replica may have handed off and deleted its copy. That is allowed if W
+            // nodes still hold the write, or lost it without the coordinator's knowledge.
             if holder == node || !self.layout.owners[index_of(key)].contains(&holder) {
                 let all = 0..self.processes.len();
                 let (stored, lacking): (Vec<_>, Vec<_>) =
@@ -748,7 +747,7 @@ mod tests {
         admin::{NodeChange, commit},
     };
 
-    /// Returns the promise that an owner breaks if it confirms a digest that arrived before `meanwhile`.
+    /// Delivers a digest request, runs `meanwhile`, and returns the guarantee that confirming it violates.
     fn confirm_digest_after(meanwhile: fn(&mut TestCluster, usize)) -> Option<&'static str> {
         let mut cluster = TestCluster::new(1);
         let owner = cluster.owner(0, 0);

@@ -1,7 +1,8 @@
 //! Reads are monotonic if R > N/2: when such a read responds without fallbacks, its result is on the disks of
 //! at least half of the replicas, so that no later majority can miss it.
 //!
-//! `read_consistency` checks the later reads, but those seldom come before the replicas have converged anyway.
+//! `read_consistency` checks the later reads, but those seldom come before the replicas have converged
+//! anyway.
 
 use quorate_core::model::versions::{ContextKey, VersionVector};
 use quorate_ring::NodeId;

@@ -1,7 +1,7 @@
-//! Passes the answers and events of nodes to the oracles.
+//! Passes the responses and events of nodes to the oracles.
 //!
-//! An answer is checked when the node gives it, even if it never reaches the client: a node must
-//! stand by every answer.
+//! A response is checked when the node sends it, because it must be correct even if it never reaches the
+//! client.
 
 pub mod deltas;
 pub mod digests;
@@ -48,7 +48,7 @@ use crate::{
 const W_BUCKET: u8 = 2;
 
 impl World {
-    /// Records the violation in an oracle's verdict, if there is one. A run keeps only its first violation.
+    /// Records the violation in an oracle's result, if any. A run keeps only its first violation.
     pub(crate) fn record_check(&mut self, result: CheckResult) {
         if let Err(violation) = result {
             self.trace.log(self.now, format_args!("{violation}"));
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Checks an event that a node reports. Returns true if the node says that it has to stop.
+    /// Checks an event that a node reports. Returns true if the event requires the process to stop.
     pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         self.record_event(node, event);
         match event {
@@ -124,7 +124,7 @@ impl World {
             NodeEvent::EqualDotsDiffer { .. } => {
                 self.fail_on_event("causality (P2, W1, W4)", event)
             }
-            // The simulated network never corrupts messages, so a damaged message means that its sender
+            // The simulated network never corrupts messages, so a corrupt message means that its sender
             // passed on bad data.
             NodeEvent::CorruptMessage { .. } => self.fail_on_event("no phantom (P8)", event),
             NodeEvent::UnreadableConfig { .. } | NodeEvent::UnreadableMetadata(_) => {
@@ -142,15 +142,15 @@ impl World {
                 false
             }
             NodeEvent::DirectoryFenced { .. } => self.check_fenced(node),
-            // A rejoining node must have no old records to set aside (quarantine), because it handed all over
-            // when it left the ring. The exception is a node that was restored from a backup.
+            // A rejoining node must have no records to quarantine, because it handed them all off when it
+            // left the ring. The exception is a node that was restored from a backup.
             NodeEvent::Quarantined { records: 1.., why }
                 if *why == QuarantineReason::OutOfRing && !self.stale_dirs.contains(&node) =>
             {
                 self.fail_on_event("handover (P1, W7)", event)
             }
-            // The outdated records of a restored data directory are gone now, and can do no more harm.
-            // A quarantine without records may have left them to the one that follows it at once.
+            // The restored directory's outdated records are now gone. An empty quarantine does not prove
+            // that, because a second quarantine may follow immediately and move them.
             NodeEvent::Quarantined { records: 1.., .. } | NodeEvent::Rebuilt => {
                 self.stale_dirs.remove(&node);
                 false
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// Checks that the Merkle tree that a starting node loads matches its store.
+    /// Checks that the persisted Merkle tree that a starting node reads matches its store.
     pub(crate) fn check_stored_tree(&mut self, node: usize) {
         let result = merkle::check_stored_tree(&self.processes[node], self.now);
         if result.is_err() && !self.exempts_tree(node) {
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// Checks the pieces on every disk. A record that was destroyed by damage may leave its pieces behind.
+    /// Checks the chunks on every disk. A record lost to corruption may leave orphaned chunks.
     pub(crate) fn check_chunks(&self) -> CheckResult {
         self.processes
             .iter()
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
-    /// unless the node's disk was damaged.
+    /// unless the node's disk was corrupted.
     fn check_tree_correction(&mut self, node: usize, leaves: u64) -> bool {
         if !self.exempts_tree(node) {
             let result = merkle::mismatch(&self.processes[node].name, leaves, self.now);
@@ -234,10 +234,10 @@ impl World {
         false
     }
 
-    /// Checks the dot that a node gave to an operation.
+    /// Records and checks the dot that a node allocated for an operation.
     fn check_allocated_dot(&mut self, node: usize, key: &Bytes, dot: Dot, op: OpId) {
         let Some(index) = self.history.find_by_id(op.id) else {
-            let detail = format!("a dot was minted for {op:?}, nobody's operation");
+            let detail = format!("a dot was allocated for the unknown operation {op:?}");
             self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
             return;
         };
@@ -252,7 +252,7 @@ impl World {
         }
         let at = self.now;
         if *key != self.workload.keys()[index_of(number)] {
-            let detail = format!("{index:?} was minted for {key:?}");
+            let detail = format!("{index:?} was applied to {key:?}");
             self.record_check(Err(Violation::new("no phantom (P8)", at, detail)));
         }
         let result = definite_failures::check_not_rejected(&self.history, index, at);
@@ -282,7 +282,7 @@ impl World {
                 let result = self.bulk_loads.oracle.record_config(config, self.now);
                 self.record_check(result);
                 self.strong.record_config(config, self.now);
-                // Otherwise, only ring changes alter the buckets.
+                // In multi-site runs without a bucket-change client, only ring changes alter the buckets.
                 if !self.options.sites.is_on() || self.options.bucket_interval.is_some() {
                     let result = self.bucket_changes.oracle.record_config(config, self.now);
                     self.record_check(result);
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// Checks a node's answer to a request.
+    /// Checks a node's response to a request.
     pub(crate) fn check_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
         if self.trace.prints() {
             let name = &self.processes[node].name;
@@ -419,13 +419,13 @@ impl World {
                 | Call::ReuseId(_),
                 _,
             ) => {
-                let detail = format!("{:?} was answered by {response:?}", attempt.call);
+                let detail = format!("{:?} returned {response:?}", attempt.call);
                 Err(Violation::new("no phantom (P8)", self.now, detail))
             }
         }
     }
 
-    /// Checks what a get or a query has shown of one key.
+    /// Checks the versions that a get or query returned for one key.
     pub(crate) fn check_get_reply(
         &mut self,
         read: &PendingRead,
@@ -435,7 +435,7 @@ impl World {
         let seen = self.read_context(&listing, reply.context.as_ref());
         let mut primaries = reply.responded - reply.fallbacks;
         if self.options.sites.is_on() {
-            // A session's read may also count answers from other sites, which are no part of its quorum.
+            // A session's read may also count responses from other sites, which are no part of its quorum.
             primaries = primaries.min(read.r.saturating_sub(reply.fallbacks));
         }
         self.hint_counts.fallback_reads += u64::from(reply.fallbacks > 0);
@@ -444,7 +444,7 @@ impl World {
         Ok(seen)
     }
 
-    /// Maps each sibling in an answer to the write that created it, and runs the checks that apply to every
+    /// Maps each sibling in a response to the write that created it, and runs the checks that apply to every
     /// list of siblings.
     fn sibling_list(&self, key: u32, response: &Response) -> Result<SiblingList, Violation> {
         let at = self.now;
@@ -486,8 +486,8 @@ impl World {
         };
         self.read_oracle
             .check_read(&mut self.history, read, listing, shown)?;
-        // Later reads must see what this read returned, unless a fallback has answered. A sloppy read may
-        // also do without the second ring of a ring change, if that is out of reach.
+        // Later reads must see this read's result, unless a fallback responded. During a ring change, a
+        // sloppy read may also skip the second ring if its owners are unreachable.
         let is_spread = self.rings.is_stable() || !self.options.sloppy;
         let is_durable = is_spread && fallbacks == 0 && !self.read_oracle.raced_with_loss(read);
         if self.options.replicas < read.r + W_BUCKET && is_durable {
@@ -504,13 +504,13 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the ring is stable and has at most `replicas` members. A read that all members answer
-    /// counts as a quorum read, even after the ring has grown.
+    /// Returns whether the ring is stable and has at most `replicas` members. A read of all members counts as
+    /// a quorum read, even after the ring has grown.
     fn is_whole_ring(&self, replicas: u8) -> bool {
         self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
     }
 
-    /// Returns whether a replica's disk was damaged, and does not hold this operation again yet. The
+    /// Returns whether a replica's disk was corrupted, and does not hold this operation again yet. The
     /// replica's cache may still show the operation, so a quorum read that returns it does not prove
     /// that W disks hold it.
     fn is_lost_to_corruption(&self, read: &PendingRead, index: OpIndex) -> bool {
@@ -522,8 +522,8 @@ impl World {
         })
     }
 
-    /// Returns the replicas that have acknowledged a write. The oracles reckon with three replicas. Of more,
-    /// two are no majority: there, each hint stands for a replica that the majority lacks.
+    /// Returns how many primaries acknowledged a write, scaled to the oracles' assumption of N = 3. If N may
+    /// be larger, two primaries are not a majority, so each hint counts as a missing replica.
     pub(crate) fn effective_primaries(&self, reply: &WriteReply) -> u8 {
         if self.options.sites.changes_n {
             reply
@@ -586,11 +586,11 @@ impl World {
             }
         }
         let holders = u8::try_from(holders).unwrap_or(u8::MAX);
-        // A copy may have been damaged between its sync and this answer. Then later reads can rely on
+        // A copy may have been corrupted between its sync and this response. Then later reads can rely on
         // one copy fewer.
         let w = w.min(holders).min(self.effective_primaries(reply));
-        // If the only replica is damaged, only fallbacks may be left with the write, and reads need not ask
-        // those. `Session::record_corruption` allows for later damage.
+        // If the only primary copy is corrupt, the write may remain only on fallbacks, which reads need not
+        // contact. `ReadOracle::record_corruption` accounts for later corruption.
         let alone = reply.primaries == 1 && reply.hinted > 0;
         let may_lose = (0..self.processes.len()).any(|node| {
             self.is_corrupt(node, key, started)
@@ -683,9 +683,9 @@ impl World {
         format::decode(&self.layout.record_keys[index_of(key)], bytes).ok()
     }
 
-    /// Returns the writes that an answer's causal context covers: the returned siblings, plus deletes and
-    /// expired values, which answers never return. The context lists the ids of some of these hidden writes;
-    /// the rest are derived from its version vector.
+    /// Returns the writes that a response's causal context covers: the returned siblings, plus deletes and
+    /// expired values, which responses never return. The context lists the ids of some of these hidden
+    /// writes; the rest are derived from its version vector.
     fn read_context(&self, listing: &SiblingList, context: Option<&Bytes>) -> Option<ReadContext> {
         let context = context?;
         let mut ops = listing.ops.clone();
@@ -734,7 +734,7 @@ impl World {
         }
     }
 
-    /// Reports that a node has answered a request twice.
+    /// Reports that a node has responded to a request twice.
     pub(crate) fn fail_on_second_reply(&mut self, node: usize, request: u64) {
         let name = &self.processes[node].name;
         let violation = resource_limits::responded_twice(name, request, self.now);

@@ -1,4 +1,4 @@
-//! W8: a voter keeps its Paxos promises, even after a restart or damage to its directory.
+//! W8: a voter keeps its Paxos promises, even after a restart or corruption of its directory.
 //!
 //! Once it has promised or accepted a ballot for an epoch, it takes part in no lower one, and
 //! reports what it accepted to every higher one. Otherwise two rings may be chosen for one epoch,
@@ -27,11 +27,11 @@ struct AcceptorState {
 }
 
 impl VoteOracle {
-    /// Records and checks a voter's answer to a Paxos ballot for a configuration epoch.
+    /// Records and checks a voter's response to a Paxos ballot for a configuration epoch.
     ///
     /// # Errors
     ///
-    /// If the answer breaks an earlier promise.
+    /// If the response breaks an earlier promise.
     pub fn check_vote(
         &mut self,
         voter: usize,
@@ -56,7 +56,7 @@ impl VoteOracle {
             return violation("and has promised a higher one");
         }
         if known < acceptor.accepted {
-            return violation("and keeps what it has accepted to itself");
+            return violation("and omits its accepted ballot");
         }
         acceptor.promised = ballot;
         acceptor.accepted = known;
@@ -65,8 +65,7 @@ impl VoteOracle {
 
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
     pub fn prune(&mut self, epoch: u64) {
-        // A voter that has not heard of the decision may still be asked, so keep the votes of the last
-        // eight epochs.
+        // Keep the last eight epochs, because a voter that missed the decision may still receive ballots.
         self.acceptors = self.acceptors.split_off(&(epoch.saturating_sub(8), 0));
     }
 }

@@ -1,4 +1,4 @@
-//! Every value that is read was written by some client under that key, byte for byte. P8: damaged
+//! Every value that is read was written by some client under that key, byte for byte. P8: corrupt
 //! data is never served.
 //!
 //! Failed attempts count as well: their outcome is unknown, so they may have been applied.
@@ -10,8 +10,8 @@ use crate::clients::history::{History, IdReuse, OpIndex};
 
 const GUARANTEE: &str = "no phantom (P8)";
 
-/// Returns the write that created a version in an answer, and checks that a client really sent that write.
-/// Values are compared only if `with_value` is set, because answers to writes may leave them out.
+/// Returns the write that created a version in a response, and checks that a client really sent that write.
+/// Values are compared only if `with_value` is set, because responses to writes may leave them out.
 pub fn identify_write(
     history: &History,
     key: u32,
@@ -50,10 +50,10 @@ pub fn identify_write(
     }
 }
 
-/// Checks that a write which appears in an answer was given a dot by some node.
+/// Checks that a write which appears in a response was given a dot by some node.
 pub fn check_has_dot(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).dots.is_empty() {
-        let detail = format!("{index:?} is listed, and no node has minted it");
+        let detail = format!("{index:?} is listed, but no node has applied it");
         return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())

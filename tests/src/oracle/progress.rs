@@ -7,7 +7,7 @@ use crate::{clients::workload::Call, world::World};
 
 const GUARANTEE: &str = "progress of a focused run";
 const WRITES_MIN: u64 = 30;
-/// The simulated time up to which the faults go on if too few writes have succeeded, in nanoseconds.
+/// The limit, in simulated nanoseconds, to which the fault phase is extended if too few writes succeed.
 const DURATION_MAX: u64 = 160_000_000_000;
 const SECOND: u64 = 1_000_000_000;
 

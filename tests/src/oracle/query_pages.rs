@@ -1,7 +1,7 @@
-//! Pages: a page has the items of its range in strict order, within its limits. Each item is a read for the
-//! other oracles, and so is each gap between them. A waiter that hears of no change has read its gaps again.
+//! Checks that a query page has the items of its range in strict order, within its limits. Each returned or
+//! omitted item is validated as a read. An `Unchanged` response revalidates the omitted items.
 //!
-//! The work follows the result: an owner sends at most one step of rows, and at most one chunk of keys.
+//! Work is bounded too: each message carries at most one fetch of rows, or one batch of subranges of keys.
 
 use std::rc::Rc;
 
@@ -26,9 +26,9 @@ const PAGE_BYTES: usize = 1 << 20;
 pub struct SentQuery {
     /// The request.
     pub request: QueryRequest,
-    /// For each key: what a read had to see when the request was sent.
+    /// For each key, the writes that a read had to see when the request was sent.
     pub reads: Rc<[PendingRead]>,
-    /// The page that the client has, if it waits for another.
+    /// For a long poll, the page that the client already has.
     pub known_page: Option<QueryReply>,
 }
 
@@ -43,13 +43,13 @@ fn is_in_range(range: &QueryRange, bytes: &[u8]) -> bool {
         && range.to.as_ref().is_none_or(|to| bytes < &to[..])
 }
 
-/// Returns the place that a cursor names. A checksum follows it.
+/// Returns the position in a cursor, without the trailing checksum.
 fn position_of(cursor: &Bytes) -> Option<&[u8]> {
     cursor.split_last_chunk::<8>().map(|(position, _)| position)
 }
 
 impl SentQuery {
-    /// True if one place comes before another in the direction of the query.
+    /// Returns whether position `one` precedes `other` in the direction of the query.
     pub(crate) fn precedes(&self, one: &[u8], other: &[u8]) -> bool {
         if self.request.reverse {
             other < one
@@ -131,8 +131,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that no item is missing from the page that a waiter keeps. Unless that page is full, the
-    /// answer is about the whole range.
+    /// Checks an `Unchanged` response: the waiter's page must still omit no required item. Unless that page
+    /// is full, the response covers the whole range.
     pub(crate) fn check_unchanged(&self, query: &SentQuery) -> CheckResult {
         let request = &query.request;
         let (Some(seen), QuerySource::Items(key)) = (&query.known_page, &request.source) else {
@@ -161,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns the read with as many replicas as a query must have heard, which a small ring may lack.
+    /// Returns the read with its R capped to the size of the smallest ring since it began.
     pub(crate) fn capped_to_ring(&self, read: &PendingRead) -> PendingRead {
         PendingRead {
             r: read.r.min(self.rings.min_size_since(read.started)),
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// Checks an item as the answer to a get.
+    /// Checks an item as the response to a get.
     pub(crate) fn check_item(&mut self, read: &PendingRead, item: &QueryItem) -> CheckResult {
         self.queries.items += 1;
         let reply = GetReply {
@@ -181,7 +181,7 @@ impl World {
         self.check_get_reply(read, &reply).map(drop)
     }
 
-    /// Checks and counts the rows and keys in a message.
+    /// Checks that a message respects the limits on query rows and anti-entropy keys, and counts them.
     pub(crate) fn check_row_limits(&mut self, from: usize, to: usize, message: &Message) {
         if let Message::ReadRange { id, request, .. } = message
             && matches!(request.kind, RangeKind::Items { .. } | RangeKind::Index(_))
@@ -222,5 +222,5 @@ impl World {
 
 /// Reports that a query fails or does not end, although all faults have ended.
 pub(crate) fn query_never_finished(request: &QueryRequest, at: u64) -> Violation {
-    Violation::new(GUARANTEE, at, format!("no answer at rest to {request:?}"))
+    Violation::new(GUARANTEE, at, format!("{request:?} fails after all faults"))
 }

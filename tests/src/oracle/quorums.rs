@@ -1,9 +1,9 @@
 //! P1, P3: a coordinator responds only when it has the quorum that the request or its bucket asks for.
 //!
-//! A short quorum rarely causes a stale read, so this oracle counts the nodes behind every successful get,
-//! put and delete of a bucket with tunable quorums. It uses the coordinator's ring, but not its arithmetic.
+//! An insufficient quorum rarely causes a visibly stale read, so this oracle counts the nodes behind each
+//! successful get, put and delete with tunable quorums. It uses the coordinator's ring, but its own counts.
 //!
-//! - A read has R responses, PR of them from primaries. A corrupt or suspect record is no primary's response.
+//! - A read has R responses, PR of them from primaries. A corrupt or suspect record does not count for PR.
 //! - A write has W copies, PW of them on primaries, in both rings of a ring change. It is sent to all
 //!   replicas in the coordinator's site.
 //! - Fallbacks count only in a sloppy quorum, and only if the response reports them.
@@ -49,12 +49,12 @@ struct RequestedQuorum {
     token: Token,
     /// R or W, if the request overrides the bucket's setting.
     total: Option<u8>,
-    /// PR or PW, likewise.
+    /// PR or PW, if the request overrides the bucket's setting.
     primaries: Option<u8>,
     is_sloppy: bool,
     asks_all_sites: bool,
     has_condition: bool,
-    /// `None` for a read.
+    /// The operation id of a write; `None` for a read.
     op_id: Option<Bytes>,
 }
 
@@ -69,9 +69,9 @@ struct ReplicaGroup<'a> {
 /// The latest messages that a node has exchanged with one peer about one token.
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerExchange {
-    /// When the node sent a read that the peer has answered with a record or with its hints.
+    /// The send time of the latest read to which the peer responded with a record or its hints.
     read: Option<u64>,
-    /// The same, if the response counts as a primary's.
+    /// Like `read`, but only for responses that count towards PR.
     read_as_primary: Option<u64>,
     replicated: Option<u64>,
 }
@@ -143,8 +143,8 @@ impl RequestedQuorum {
         }
     }
 
-    /// Of a setting for another N, the oracle knows only that a majority stays one. Even that is unknown for
-    /// a ring whose settings are not `current` any more.
+    /// Returns the required replica groups in `ring`. For a group whose N differs from the bucket's, assumes
+    /// only that a majority quorum stays a majority, and only if the ring's settings are `current`.
     fn groups_in<'a>(&self, ring: &'a Ring, site: &str, current: bool) -> Vec<ReplicaGroup<'a>> {
         let info = &self.bucket.info;
         let partition = ring.partitions().of(self.token);
@@ -183,8 +183,8 @@ impl RequestedQuorum {
 }
 
 impl ReplicaGroup<'_> {
-    /// Checks the quorum, given the nodes that count as `primaries` if they are replicas. Of `all` nodes that
-    /// took part, at most `fallbacks` others count.
+    /// Checks the quorum. `primaries` are the nodes that count if they are owners, `all` is the number of
+    /// nodes that took part, and at most `fallbacks` of the remaining nodes count.
     fn check(&self, primaries: &BTreeSet<NodeId>, all: usize, fallbacks: u8) -> Result<(), String> {
         let counted = self
             .owners
@@ -271,7 +271,7 @@ impl Coordinator {
             .or_default()
     }
 
-    /// Ends a request. Returns it if this node has coordinated it, under a known ring and known settings.
+    /// Removes a request. Returns it if this node coordinated it, and its epoch and settings are known.
     fn close(&mut self, machine: &Node, origin: RequestOrigin) -> Option<RequestedQuorum> {
         let quorum = self.in_flight.remove(&origin)?;
         let bucket = machine.view().find_bucket(&quorum.bucket.info.name)?;
@@ -295,7 +295,7 @@ impl World {
             && let Some(quorum) = coordinator.close(machine, RequestOrigin::Forwarder(to, *id))
             && let Response::Written(reply) = response
             && quorum.op_id.as_ref() == Some(&reply.op_id)
-            // A fallback may have replaced a remote client's site with its own.
+            // For a forwarder in another site, a fallback may use its own site's quorum instead.
             && self.node_index(to).is_some_and(|to| self.is_same_site(node, to))
         {
             let result = self.check_write_quorum(node, machine.view().config(), &quorum, reply);
@@ -336,7 +336,7 @@ impl World {
                 .iter()
                 .all(|group| group.owners.nodes.len() < 2 * group.total)
         {
-            // A sloppy read does without the other ring if that is unreachable.
+            // A sloppy read skips the other ring if its owners are unreachable.
             let groups = reading
                 .iter()
                 .chain(other.iter().filter(|_| !quorum.is_sloppy));
@@ -350,7 +350,7 @@ impl World {
         Violation::new(GUARANTEE, self.now, detail)
     }
 
-    /// Returns the peers with this kind of contact since a request arrived, and the coordinator itself.
+    /// Returns the coordinator, and the peers with an exchange of this `kind` since the request arrived.
     fn contacted(
         &self,
         node: usize,
@@ -459,7 +459,7 @@ impl World {
             total,
             primaries,
         } = *written;
-        // If PW is as large as the total, W may be smaller.
+        // `total` is the maximum of W and PW, so it is known to be W only if PW is smaller.
         let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
         let needs_timestamp =
             quorum.bucket.info.mode == Mode::Lww && !quorum.is_sloppy && is_majority;

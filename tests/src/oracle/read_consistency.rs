@@ -2,11 +2,11 @@
 //! something newer. A value that a quorum read has returned is returned by later ones until it is
 //! replaced. P4: what an acknowledged write or delete replaced does not come back.
 //!
-//! A replica that lost a record without knowing it still answers for the key. Everything
-//! established before that has one holder less, and the oracle allows for it.
+//! A replica that has silently lost a record still responds for the key. The oracle therefore counts one copy
+//! fewer for every write that preceded the loss.
 //!
-//! For every key, the oracle keeps its *front*: the established writes that no acknowledged write
-//! is known to have replaced. Each read carries a copy of the front from the moment when it starts.
+//! For every key, the oracle keeps a *frontier*: the writes that were acknowledged or read by a quorum, and
+//! are not known to be replaced. Each read takes a copy of the frontier when it starts.
 
 use quorate_core::model::versions::{HlcTimestamp, SEEN_OPS_MAX};
 
@@ -18,8 +18,7 @@ use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "session (P3, P4)";
 
-/// The reason that oracles record when they tolerate a wrong answer because a replica lost the key during the
-/// request.
+/// The exemption reason for a wrong response when a replica lost the key during the request.
 pub(super) const LOST_DURING_READ: &str = "a replica lost the key during the request";
 
 /// A write that every later quorum read has to see.
@@ -31,7 +30,7 @@ pub struct VisibleWrite {
     pub w: u8,
     /// When the write was acknowledged, or returned by a quorum read.
     pub at: u64,
-    /// The sites whose clients must see it, as bits.
+    /// A bitmask of the sites whose clients must see the write.
     pub sites: u8,
 }
 
@@ -39,16 +38,16 @@ pub struct VisibleWrite {
 #[derive(Debug)]
 pub struct ReadOracle {
     n: u8,
-    /// The sites for which the answer that is being checked speaks, as bits.
+    /// A bitmask of the sites covered by the quorum of the response that is being checked.
     pub current_sites: u8,
-    /// The sites whose clients a lost site has served, as bits. What only they were told is owed to nobody.
+    /// A bitmask of the client sites that a lost site served. Writes seen only there may be lost.
     pub orphaned_sites: u8,
     frontiers: Vec<Vec<VisibleWrite>>,
     /// Per key: when one of its replicas last lost the record without knowing it.
     lost_at: Vec<Option<u64>>,
     /// Per key: when the data directory of one of its replicas was last restored to an earlier state.
     restored_at: Vec<Option<u64>>,
-    /// Per key: when one of its copies was last damaged in any way.
+    /// Per key: when one of its copies was last corrupted in any way.
     corrupted_at: Vec<Option<u64>>,
     /// In a last-write-wins bucket: the oracle that checks reads by timestamp instead of by causality.
     pub lww: Option<LwwOracle>,
@@ -59,7 +58,7 @@ pub struct ReadOracle {
 pub struct PendingRead {
     /// The index of the key that is read.
     pub key: u32,
-    /// The read quorum: how many replicas must answer.
+    /// The read quorum: how many replicas must respond.
     pub r: u8,
     /// When the client sent the read, in simulated nanoseconds.
     pub started: u64,
@@ -87,7 +86,7 @@ impl ReadOracle {
         }
     }
 
-    /// Returns what a read has to see if it starts now.
+    /// Captures the writes that a read must see if it starts now.
     #[must_use]
     pub fn begin_read(&self, key: u32, r: u8, started: u64) -> PendingRead {
         PendingRead {
@@ -108,13 +107,14 @@ impl ReadOracle {
         self.lost_at[index_of(key)] = Some(at);
     }
 
-    /// Records that a replica's data directory was restored to an earlier state. Until another member
-    /// tells the replica so, it still answers reads with r = 1.
+    /// Records that a replica's data directory was restored to an earlier state. Until another member detects
+    /// that, the replica still serves reads with r = 1.
     pub fn record_restore(&mut self, key: u32, at: u64) {
         self.restored_at[index_of(key)] = Some(at);
     }
 
-    /// Records that a copy of a key was damaged. Its repair cannot restore a write that no other replica has.
+    /// Records that a copy of a key was corrupted. Its repair cannot restore a write that no other replica
+    /// has.
     pub(super) fn record_corruption(&mut self, key: u32, at: u64) {
         self.corrupted_at[index_of(key)] = Some(at);
     }
@@ -122,7 +122,7 @@ impl ReadOracle {
     /// Returns whether every set of `r` replicas includes one that holds this write.
     #[must_use]
     pub(super) fn must_see(&self, key: u32, r: u8, known: &VisibleWrite) -> bool {
-        // A read sees the writes of its own site, and those that have asked for all sites.
+        // A read must see only the writes of its own site, and writes that required all sites.
         if known.sites & self.current_sites == 0 || known.sites & !self.orphaned_sites == 0 {
             return false;
         }
@@ -203,13 +203,13 @@ impl ReadOracle {
         self.lost_at[index_of(key)].is_some_and(|lost| at <= lost)
     }
 
-    /// Records that an acknowledged write replaces everything that its author had seen.
+    /// Records that an acknowledged write replaces everything that its client had seen.
     pub fn record_replacement(&mut self, history: &mut History, index: OpIndex, w: u8, now: u64) {
         let Some(seen) = history.op(index).seen.clone() else {
             return;
         };
-        // A context holds at most `SEEN_OPS_MAX` operation ids. If it is full, a write that the client had seen
-        // may be missing from it, and a late retry of that write may legitimately stay live.
+        // A context holds at most `SEEN_OPS_MAX` operation ids. If it is full, a write that the client had
+        // seen may be missing from it, and a late retry of that write may legitimately stay live.
         let named = seen.ops.len() < SEEN_OPS_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.index()];
@@ -224,8 +224,8 @@ impl ReadOracle {
         });
     }
 
-    /// Records that a delete was garbage-collected, so the writes that its author had seen are replaced
-    /// for good.
+    /// Records that a delete was garbage-collected, so the writes that its client had seen are replaced
+    /// permanently.
     pub fn record_purge(
         &mut self,
         history: &mut History,
@@ -248,7 +248,7 @@ impl ReadOracle {
     }
 
     /// Checks that a read sees every write that it must see, and no replaced one. `listing` has the returned
-    /// versions; `shown` also has the deletes that the answer's context covers.
+    /// versions; `shown` also has the deletes that the response's context covers.
     pub fn check_read(
         &mut self,
         history: &mut History,

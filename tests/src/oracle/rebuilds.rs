@@ -1,10 +1,9 @@
 //! P3: a member's rebuilt data directory counts in quorums only when it holds what the other owners of
 //! its keys hold.
 //!
-//! When the ring names the new directory, it has every write that `w` replicas had acknowledged
-//! before the members agreed on the loss, unless no other owner has it. From then on, reads ask
-//! this node. Writes that were acknowledged with hints are not promised to reads, and may reach any
-//! owner later.
+//! When the configuration accepts the new directory, it must have every write that `w` replicas acknowledged
+//! before the loss was agreed, unless no other owner has it. Reads use the node from then on. Writes
+//! acknowledged with hints are not guaranteed to be readable, and may reach any owner later.
 
 use super::Violation;
 use crate::clients::history::OpIndex;

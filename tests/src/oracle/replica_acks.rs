@@ -21,14 +21,14 @@ pub fn acked_across_ring_change(
     now: RingEpoch,
     at: u64,
 ) -> Violation {
-    let detail = format!("{node} gives a receipt under ring {now} for what came under {known}");
+    let detail = format!("{node} acknowledges in epoch {now} a write from epoch {known}");
     Violation::new(GUARANTEE, at, detail)
 }
 
 /// Reports an acknowledgement or a Paxos vote from a process whose start no other member has registered.
 #[must_use]
 pub fn acked_before_registration(node: &str, action: &str, at: u64) -> Violation {
-    let detail = format!("{node} {action} before any member has taken note of its process");
+    let detail = format!("{node} {action} before any member has registered its process");
     Violation::new(GUARANTEE, at, detail)
 }
 

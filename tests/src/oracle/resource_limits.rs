@@ -1,7 +1,7 @@
 //! P7, W16: every table and queue stays within its maximum, and is empty again when all work is
-//! done. Every request is answered exactly once, and at most 50 ms after its deadline.
+//! done. Every request gets exactly one response, at most 50 ms after its deadline.
 //!
-//! A paused process may answer late, by as long as it was paused.
+//! A paused process may respond late, by as long as it was paused.
 
 use quorate_core::cluster::hedging::HedgeBudget;
 
@@ -9,15 +9,15 @@ use super::{CheckResult, Violation};
 
 const GUARANTEE: &str = "bounds (P7, W16)";
 
-/// How long after a request's deadline its answer may still come, in nanoseconds. This allows for the
+/// How long after a request's deadline its response may still come, in nanoseconds. This allows for the
 /// rounding of timers.
 pub const DEADLINE_SLACK: u64 = 50_000_000;
 
 /// The most outputs that a node's state machine may produce for one input. More counts as an endless loop.
 pub const OUTPUTS_MAX: u32 = 100_000;
 
-/// By how many bytes one read may pass the limit of all requests: three replicas' records at the limit of
-/// siblings. The limit does not count a read's own records, so that a record of any size can be read.
+/// How far one read may exceed the byte limit for all requests: three records at the sibling size limit. The
+/// limit excludes a read's own records, so that a record of any size can be read.
 const ONE_READ_BYTES: usize = 3 * (8 << 20);
 
 /// The most events that the simulator's queue may hold. More counts as a message storm.
@@ -83,20 +83,20 @@ pub fn check_idle(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
 /// Reports that a node produces outputs without end.
 #[must_use]
 pub fn endless_outputs(node: &str, at: u64) -> Violation {
-    let detail = format!("{node} wants more than {OUTPUTS_MAX} things done after one input");
+    let detail = format!("{node} produces more than {OUTPUTS_MAX} outputs for one input");
     Violation::new(GUARANTEE, at, detail)
 }
 
-/// Reports a second answer to a request, or an answer to no request.
+/// Reports a second response to a request, or a response to no request.
 #[must_use]
 pub fn responded_twice(node: &str, request: u64, at: u64) -> Violation {
-    let detail = format!("{node} answered request {request}, which was not waiting");
+    let detail = format!("{node} responded to request {request}, which was not waiting");
     Violation::new(GUARANTEE, at, detail)
 }
 
-/// Reports that a request is still unanswered `DEADLINE_SLACK` after its deadline.
+/// Reports that a request is still pending `DEADLINE_SLACK` after its deadline.
 #[must_use]
 pub fn missed_deadline(node: &str, request: u64, deadline: u64, at: u64) -> Violation {
-    let detail = format!("{node} has not answered request {request}, due at {deadline}");
+    let detail = format!("{node} has not responded to request {request}, due at {deadline}");
     Violation::new(GUARANTEE, at, detail)
 }

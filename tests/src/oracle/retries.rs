@@ -1,5 +1,5 @@
-//! P6: a write of the last 30 seconds gets a definite answer, however busy its key is, and whatever the
-//! clocks of other clients show. Only a write's own date can make a node refuse it.
+//! P6: a retry within 30 seconds gets a definite response, however busy its key is and whatever other
+//! clients' clocks show. Only the date in a write's own operation id can cause its rejection.
 
 use quorate_core::{effect::event::Event, node::Node};
 use quorate_wire::{Limit, OpIdParts, Request, Response};
@@ -17,7 +17,7 @@ impl World {
         self.options.classes.clock && self.options.may_skew_clock(1) || self.clocks_were_wrong
     }
 
-    /// Returns the median of the members' wall clocks in unix milliseconds, which defines cluster time.
+    /// Returns the median of the members' wall clocks in Unix milliseconds, which defines cluster time.
     fn median_clock_ms(&self) -> u64 {
         let members = self.rings.newest().ring.members().iter();
         let mut clocks: Vec<u64> = members
@@ -28,7 +28,7 @@ impl World {
         clocks[(clocks.len() - 1) / 2]
     }
 
-    /// Records the cluster's time at which a node has minted a dot, if that need not be the true time.
+    /// Records the cluster time at which a node allocated a dot, in runs where it may differ from true time.
     pub(crate) fn record_cluster_time(&mut self, node: usize, machine: &Node, event: &Event) {
         if let Event::DotAllocated { op, .. } = event
             && self.may_most_clocks_be_wrong()
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
+    /// Checks that a `FutureDate` or `RememberedOperations` error is justified by the operation id's date.
     pub(crate) fn check_op_id_date(&self, request: &Request, response: &Response) -> CheckResult {
         let (Request::Put(write) | Request::Delete(write), Response::Error(error)) =
             (request, response)
@@ -63,7 +63,7 @@ impl World {
             )
         };
         let is_valid = if error.limit == Some(Limit::FutureDate) {
-            // A node may still follow an earlier reading of any clock, but no clock explains an older date.
+            // A node may still use an earlier reading of any clock, so allow for each clock's lowest offset.
             let mut offsets_ms = self
                 .processes
                 .iter()
@@ -72,7 +72,7 @@ impl World {
                 || offsets_ms.any(|ms| unix_ms(self.now).saturating_add_signed(ms) < in_id_ms)
                     && lacks_time()
         } else if error.limit == Some(Limit::RememberedOperations) {
-            // A fold forgets too. Only simulated clusters fold within seconds.
+            // Counter compaction also discards operation ids. Only in simulations does it run within seconds.
             let compacts_after = nanos(self.options.limits.tombstone_age);
             let is_counter = write.bucket.starts_with(COUNTER_BUCKET)
                 || write.bucket.starts_with(bulk_loads::BUCKET)
@@ -83,8 +83,8 @@ impl World {
             } else {
                 RETRY_WINDOW
             };
-            // A node that does not know the time yet dates a write by its own clock, and an increment by
-            // the caller's. And a counter's shard without increments is folded at once.
+            // A node without cluster time dates a write by its own clock, and an increment by the client's.
+            // Also, a counter shard without increments is compacted immediately.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);

@@ -133,12 +133,12 @@ impl RingHistory {
         let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
         if known != hash {
-            let detail = format!("two decrees for epoch {epoch}, one is {:?}", config.note);
+            let detail = format!("two configurations for epoch {epoch}, one is {:?}", config.note);
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let before = self.hashes.get(&(epoch - 1));
         if before.is_some_and(|before| *before != config.previous_hash) {
-            let detail = format!("the decree of epoch {epoch} follows another than that before it");
+            let detail = format!("the configuration of epoch {epoch} has the wrong predecessor");
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         if epoch <= self.newest.epoch.get() {

@@ -1,7 +1,7 @@
-//! Rollbacks: a bucket returns to exactly the contents that were requested, and retains those that it leaves.
+//! Rollbacks: a bucket returns to exactly the requested generation, and retains the one that it was serving.
 //!
-//! The oracle works out for itself which contents preceded the last swap. It checks each configuration and
-//! each response against that. `bulk_loads` checks that reads then find the keys of those contents.
+//! The oracle independently tracks which generation preceded the last swap, and checks each configuration and
+//! response against that. `bulk_loads` checks that reads then return that generation's keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +19,21 @@ const GUARANTEE: &str = "rollback";
 #[derive(Debug)]
 struct BucketState {
     bucket: Bucket,
-    /// The contents to which a rollback without a name must return.
+    /// The generation to which a rollback without an explicit target must return.
     previous: Option<String>,
     /// The arguments of the rollbacks that lead to this configuration from the one before.
     rollback_args: Vec<Option<String>>,
 }
 
-/// The history of the bucket's contents.
+/// The history of the bucket's generations.
 #[derive(Debug, Default)]
 pub(crate) struct RollbackOracle {
     by_epoch: BTreeMap<u64, BucketState>,
     /// The arguments of the rollbacks that were requested.
     requested: BTreeSet<Option<String>>,
-    /// The contents of each load, by its ticket.
+    /// The bucket generation of each bulk load, by bulk-load ticket.
     bulk_loads: BTreeMap<u64, String>,
-    /// The contents that each index id belongs to.
+    /// The bucket generation that each index id belongs to.
     indexes: BTreeMap<u64, String>,
 }
 
@@ -46,7 +46,7 @@ impl BucketState {
             .find(|kept| kept.contents == generation)
     }
 
-    /// Returns the contents to which a rollback with this argument leads. `None` if it must be rejected.
+    /// Returns the generation that a rollback to `to` restores, or `None` if it must be rejected.
     fn target(&self, to: Option<&String>) -> Option<&String> {
         let kept = self.retained(to.or(self.previous.as_ref())?)?;
         self.bucket
@@ -56,7 +56,7 @@ impl BucketState {
             .then_some(&kept.contents)
     }
 
-    /// Completes this state from the one `before` it, or says why it cannot follow that one.
+    /// Validates the transition from `before`, and derives `previous` and `rollback_args` from it.
     fn check_transition(
         &mut self,
         before: &Self,
@@ -77,7 +77,7 @@ impl BucketState {
                 && !freed.contains(&kept.contents)
         };
         if swapped.is_none() && before.bucket.info.kept().iter().any(is_gone) {
-            return Err("retained contents are gone");
+            return Err("a retained generation is gone");
         }
         if old == new {
             self.previous = before
@@ -88,12 +88,12 @@ impl BucketState {
         }
         let left = self
             .retained(&old)
-            .ok_or("the contents that were served are not retained")?;
+            .ok_or("the previously served generation is not retained")?;
         if !left.may_have_late_writes && swapped.is_none_or(|bulk_load| !bulk_load.confirmed) {
-            return Err("contents that nodes may still write are not marked");
+            return Err("a generation that may get late writes is not marked");
         }
         if self.bucket.info.feed_starts == before.bucket.info.feed_starts {
-            return Err("consumers of the feed are not told to resynchronize");
+            return Err("the feed does not make its consumers resynchronize");
         }
         if swapped.is_some() {
             self.previous = Some(old);
@@ -103,7 +103,7 @@ impl BucketState {
         self.rollback_args
             .retain(|to| before.target(to.as_ref()) == Some(&new));
         if self.rollback_args.is_empty() {
-            return Err("no rollback may lead to these contents");
+            return Err("no rollback may lead to this generation");
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl RollbackOracle {
         }
     }
 
-    /// Checks the bucket in the newest configuration. The operator has asked to delete the `freed` contents.
+    /// Checks the bucket in a new configuration. `freed` lists the generations that the operator has freed.
     pub(super) fn record_config(
         &mut self,
         epoch: u64,
@@ -163,7 +163,7 @@ impl RollbackOracle {
                 || kept.previous != (state.previous.as_ref() == Some(&kept.contents))
         };
         if bucket.info.kept().iter().any(is_wrong) {
-            return Err(violation("the wrong contents are offered for a rollback"));
+            return Err(violation("the wrong generation is offered for a rollback"));
         }
         for index in &bucket.info.indexes {
             if *self
@@ -172,7 +172,7 @@ impl RollbackOracle {
                 .or_insert_with(|| generation.clone())
                 != generation
             {
-                return Err(violation("the index belongs to other contents"));
+                return Err(violation("the index belongs to another generation"));
             }
         }
         let bulk_load = bucket.info.open_load();

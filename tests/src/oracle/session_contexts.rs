@@ -1,10 +1,10 @@
-//! P3 for one reader: an answer shows nothing older than the causal contexts that the reader sent, for every
-//! r and whichever nodes are down. A node that cannot give such an answer returns an error.
+//! P3 for one reader: a response is never older than the causal contexts that the reader sent, for any R and
+//! whichever nodes are down. A node that cannot guarantee this returns an error.
 //!
-//! The oracle checks that the answer's version vector covers the version vectors of these contexts. There
-//! is one exception if every replica has answered: garbage collection may have removed the key, or
-//! compacted its version vector to the newest entries of each node. Nodes cannot tell that from a write which
-//! no replica has yet, or has any more. That known bug is counted as an excuse.
+//! The response's version vector must cover those of the contexts. There is one exception if every replica
+//! has responded: garbage collection may have purged the key, or compacted its version vector to each node's
+//! newest entries. Nodes cannot distinguish that from a write that no replica currently holds. This known bug
+//! is counted as an exemption.
 
 use quorate_core::model::versions::{Actor, VersionVector};
 
@@ -12,26 +12,26 @@ use super::{CheckResult, Violation, exempt_if};
 
 const GUARANTEE: &str = "sessions (P3)";
 
-/// The causal contexts that a reader sent with a get, and what the node answered.
+/// The causal contexts that a reader sent with a get, and the node's response.
 #[derive(Debug)]
 pub struct SessionRead<'a> {
     /// The index of the key that was read.
     pub key: u32,
     /// The merged version vector of all contexts that the reader sent.
     pub seen: &'a VersionVector,
-    /// The version vector of the answer's context; `None` if the answer has no context.
+    /// The version vector of the response's context; `None` if the response has no context.
     pub returned: Option<&'a VersionVector>,
     /// The merged version vectors of the key's garbage-collected states.
     pub purged: Option<&'a VersionVector>,
-    /// The number of nodes that answered the read.
+    /// The number of nodes that responded to the read.
     pub responded: u8,
-    /// How many of these count as fallbacks.
+    /// How many of the responding nodes were fallbacks.
     pub fallbacks: u8,
     /// The number of replicas of the key.
     pub replicas: u8,
 }
 
-/// Checks the answer to a read that carried contexts.
+/// Checks the response to a read that carried contexts.
 pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
     let all = response.replicas <= response.responded;
     let holds = match response.returned {
@@ -46,7 +46,7 @@ pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
     };
     let known = [response.returned, response.purged];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
-    let reason = "no replica has a session's write, which is taken for collected";
+    let reason = "no replica has a session's write, which is assumed to be purged";
     if holds {
         exempt_if(!response.seen.iter().all(is_known), GUARANTEE, reason);
         return Ok(());

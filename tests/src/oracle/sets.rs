@@ -1,6 +1,6 @@
-//! Sets: a member is there if an add was seen by no remove, and gone if removes have seen all its adds. An
-//! add replaces no value, and is never refused for its siblings. A renewal changes only when values expire:
-//! it loses none, and brings none back.
+//! Sets: a member is present if some add was not observed by any remove, and absent if removes observed all
+//! its adds. An add replaces no value, and is never rejected for too many siblings. A renewal changes only
+//! expiry times: it neither loses nor resurrects a value.
 
 use bytes::Bytes;
 use quorate_wire::Version;
@@ -9,58 +9,58 @@ use super::{CheckResult, Violation, exempt_if};
 
 pub(crate) const GUARANTEE: &str = "sets (P1, P2, P4)";
 
-/// What a write leaves in an item.
+/// The effect of a write on a set member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteEffect {
-    /// An add leaves the empty value.
+    /// An add stores the empty value.
     #[default]
     Member,
-    /// A put leaves another one.
+    /// A put stores a non-empty value.
     Value,
-    /// A renewal leaves this expiry, in unix milliseconds. No other renewal has the same.
+    /// A renewal sets this expiry time, in Unix milliseconds. Each renewal uses a unique one.
     Expiry(u64),
 }
 
 /// An add, a put of a value, or a renewal, of one item. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
 pub struct MemberWrite {
-    /// Its operation id.
+    /// The operation id.
     pub op_id: Bytes,
-    /// When it was first sent.
+    /// When the write was first sent.
     pub began: u64,
-    /// What it leaves.
+    /// The effect of the write on the member.
     pub effect: WriteEffect,
-    /// How often nodes have applied it.
+    /// How often nodes have applied the write.
     pub times_applied: u32,
-    /// Since when every read of two replicas must see it.
+    /// The time from which every read of two replicas must reflect the write.
     pub visible_since: Option<u64>,
-    /// Since when no read of two replicas may show it.
+    /// The time from which no read of two replicas may return the write.
     pub deleted_since: Option<u64>,
-    /// The renewals of its value that two replicas have acknowledged: when each began, and when it ended.
+    /// The start and end times of this value's renewals that two replicas acknowledged.
     pub renewals: Vec<(u64, u64)>,
 }
 
 /// The history of one item.
 #[derive(Clone, Debug, Default)]
 pub struct MemberHistory {
-    /// Its adds, puts and renewals.
+    /// The member's adds, puts and renewals.
     pub writes: Vec<MemberWrite>,
-    /// When the newest read ended whose context a remove has used. Later adds are certainly unseen.
+    /// The end time of the latest read whose context a remove has used. No remove has observed later adds.
     pub removed_until: u64,
-    /// When a node last collected its tombstone, and so forgot its operation ids.
+    /// When a node last purged the member's tombstone, and with it the operation ids.
     pub purged_at: u64,
 }
 
-/// The answer to a read of an item.
+/// The response to a read of an item.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberResponse<'a> {
-    /// The values.
+    /// The versions that the read returned.
     pub versions: &'a [Version],
-    /// The answer must reflect what was established before this time.
+    /// The response must reflect all writes that a quorum acknowledged before this time.
     pub reflects_until: u64,
     /// True if each renewal has read the earlier ones, because quorums are strict.
     pub is_strict: bool,
-    /// When the answer was given.
+    /// When the node responded, in simulated nanoseconds.
     pub at: u64,
 }
 
@@ -147,7 +147,7 @@ impl MemberHistory {
         read.violation(&format!("{write:?} {wrong}"))
     }
 
-    /// Returns the numbers of the writes that a remove with the context of this answer must end.
+    /// Returns the indexes of the writes that a remove with this response's context must delete.
     #[must_use]
     pub fn observed_writes(&self, read: MemberResponse<'_>) -> Vec<usize> {
         let is_seen = |number: &usize| {

@@ -1,13 +1,13 @@
-//! What holds between sites.
+//! Checks the invariants of multi-site clusters.
 //!
 //! - *Residency:* nothing of a bucket is stored in a site that its placement does not name, or sent there by
 //!   background work. A site that a bucket has left keeps nothing of it.
 //! - *Local quorums:* a write is acknowledged with W copies in each site that it has asked for.
 //! - *Relays* pass a write on unchanged, within their site. A coordinator sends one for each site.
 //! - *Hints* stay in their owner's site, and go to another site only for a write that waits for it.
-//! - A process that only its site has accepted does not vote on the ring, or on collection.
+//! - A process that is registered only within its site votes on neither ring changes nor GC.
 //!
-//! That each site answers by itself is checked in `health`, and which writes a read sees in `session`.
+//! `health` checks that each site stays available alone, and `read_consistency` which writes a read sees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,18 +43,18 @@ const RESIDENCY: &str = "residency";
 const LOCAL_QUORUMS: &str = "local quorums";
 const RELAY: &str = "relays";
 
-/// What the oracles of sites remember, and the state of the network partitions.
+/// The state of the multi-site oracles, and of the faults that partition or destroy sites.
 #[derive(Debug)]
 pub struct SiteOracle {
     /// For each bucket, the sites that any configuration so far has named.
     allowed_sites: BTreeMap<BucketId, BTreeSet<String>>,
-    /// What coordinators have sent to relays: by coordinator, id, and the relay's site.
+    /// The ring and GC epochs of each relayed write, by (coordinator, RPC id, destination site).
     relayed: BTreeMap<(NodeId, RpcId, usize), (RingEpoch, GcEpoch)>,
-    /// True once a placement has had other counts, or a bucket another placement.
+    /// Whether any placement's replica counts, or any bucket's placement, have changed.
     pub(crate) placement_changed: bool,
     pub(crate) rng: Rng,
     pub(crate) partition_count: u64,
-    /// The site that has died for good.
+    /// The site that has been lost permanently, if any.
     pub(crate) lost_site: Option<usize>,
     /// How many messages with the record of a write or a repair have crossed between sites.
     pub cross_site_records: u64,
@@ -70,7 +70,7 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
             quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket)
         }
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
-        // Pieces are written and deleted with their records.
+        // Chunks are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Chunks => None,
     }
 }
@@ -141,7 +141,7 @@ impl World {
         self.options.sites.site(one) == self.options.sites.site(other)
     }
 
-    /// True if `node` is in the site that answers the queries of the run.
+    /// Returns whether `node` is in the site that serves the run's queries.
     pub(crate) fn serves_queries(&self, node: usize) -> bool {
         let sites = &self.options.sites;
         let ring = &self.rings.newest().ring;
@@ -159,7 +159,7 @@ impl World {
             .collect()
     }
 
-    /// Returns the sites for which the answer of `node` speaks, as bits.
+    /// Returns a bitmask of the sites that the quorum of a request to `node` covers.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other request has sites")]
     pub(crate) fn sites_of(&self, node: usize, attempt: &Attempt) -> u8 {
         let requested = match &attempt.request {
@@ -188,7 +188,7 @@ impl World {
         Err(Violation::new(RESIDENCY, self.now, detail))
     }
 
-    /// Checks a command for a node's store.
+    /// Checks that a store command writes only to buckets that are placed in the node's site.
     pub(crate) fn check_residency(&self, node: usize, command: &Command) -> CheckResult {
         let (Command::Write { writes, .. }, true) = (command, self.options.sites.is_on()) else {
             return Ok(());
@@ -287,7 +287,7 @@ impl World {
         self.site_oracle.placement_changed && configs.any(|config| config.phase != Phase::Stable)
     }
 
-    /// Checks a message that a node sends.
+    /// Checks an outgoing message against the rules for residency, relays, hints and votes.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "nothing else carries records or votes"

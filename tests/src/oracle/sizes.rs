@@ -1,6 +1,6 @@
 //! Sizes (P7): no write is acknowledged that adds a sibling beyond the limit of bytes for a key.
 //!
-//! Merges may exceed the limit, because they must not lose a value. So this oracle needs answers that
+//! Merges may exceed the limit, because they must not lose a value. So this oracle needs responses that
 //! list the state in which the coordinator created the version.
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ pub fn check_ack(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Chec
     if op.seen.is_some() || created_value(reply).is_none() {
         return Ok(());
     }
-    // Values with a ttl do not count, because the coordinator may have considered them expired.
+    // Values with a TTL do not count, because the coordinator may have considered them expired.
     let lasting = reply
         .siblings
         .iter()

@@ -1,6 +1,6 @@
 //! W11, P4: no node merges a record that was read before a garbage collection of its key.
 //!
-//! Nodes refuse such records by their *GC epoch*. A member that lost its data directory has lost its GC
+//! Nodes reject such records by their *GC epoch*. A member that lost its data directory has lost its GC
 //! epochs. So it accepts nothing that was read before the other members agreed on the loss. A record that is
 //! sent again under a later GC epoch was read again, so it includes everything on its sender's disk. A
 //! directory that is being quarantined accepts nothing and returns nothing, even after a restart.
@@ -35,9 +35,9 @@ pub fn resent_stale_record(
     Violation::new(GUARANTEE, at, detail)
 }
 
-/// Reports that a node answers before it has finished the quarantine (setting aside) of its outdated records.
+/// Reports that a node responded before it finished quarantining its outdated records.
 #[must_use]
 pub fn served_during_quarantine(node: &str, action: &str, at: u64) -> Violation {
-    let detail = format!("{node} {action} before all that it held was set aside");
+    let detail = format!("{node} {action} before its quarantine has finished");
     Violation::new(GUARANTEE, at, detail)
 }

@@ -1,9 +1,9 @@
-//! Availability of strong keys: a request is answered whenever a majority of the key's owners is
-//! healthy and reachable from the node that was asked.
+//! Availability of strong keys: a request succeeds whenever the receiving node can reach a healthy majority
+//! of the key's owners.
 //!
-//! A ring change is no excuse. While it lasts, a majority of the old owners and one of the new owners
-//! must be healthy, but it does not matter how many of them join or leave, or how many steps the change
-//! takes during the request. `health` determines who is healthy.
+//! Ring changes are not exempt. During one, majorities of both the old and the new owners must be healthy,
+//! regardless of how many join or leave, or how many phases pass during the request. `health` determines
+//! which nodes are healthy.
 
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;
@@ -32,7 +32,7 @@ pub fn has_majorities(
     })
 }
 
-/// Reports that a request was refused although a majority of the key's owners in each ring was healthy.
+/// Reports that a request was rejected although a majority of the key's owners in each ring was healthy.
 #[must_use]
 pub fn rejected_despite_majority(
     node: &str,
@@ -42,7 +42,7 @@ pub fn rejected_despite_majority(
     at: u64,
 ) -> Violation {
     let detail = format!(
-        "{node} refused a request for {} in epoch {} ({}: {}): {}: {}",
+        "{node} rejected a request for {} in epoch {} ({}: {}): {}: {}",
         key.escape_ascii(),
         config.epoch,
         config.phase.as_str(),
@@ -53,9 +53,9 @@ pub fn rejected_despite_majority(
     Violation::new(GUARANTEE, at, detail)
 }
 
-/// Reports that a key does not answer after all faults have ended.
+/// Reports that a strong key is still unavailable after all faults have ended.
 #[must_use]
 pub fn key_unavailable(key: usize, at: u64) -> Violation {
-    let detail = format!("strong key {key} does not answer after all faults");
+    let detail = format!("strong key {key} is unavailable after all faults");
     Violation::new(GUARANTEE, at, detail)
 }

@@ -1,15 +1,15 @@
-//! Checks the timestamps (*stamps*) of last-write-wins buckets (P1).
+//! Checks the timestamps of last-write-wins buckets (P1).
 //!
-//! - A stamp is above those of the writes that its author had seen.
-//! - A stamp is not ahead of the time, unless its key already has such a stamp.
-//! - A stamp is not older than its write, whatever the client's clock shows.
-//! - A library's delayed write does not overtake an acknowledged one that was first sent after it.
+//! - A write's timestamp exceeds those of the writes that its client had seen.
+//! - A timestamp is not in the future, unless its key already has such a timestamp.
+//! - A timestamp does not predate its write, whatever the client's clock shows.
+//! - A client library's delayed write does not beat an acknowledged write that was first sent after it.
 //!
 //! The last three are checked only for nodes that know the right time. Two rules depend on how a write has
 //! reached its coordinator:
 //!
-//! - A prompt first attempt gets a stamp above that on the coordinator's disk.
-//! - A library's retried or delayed write keeps the stamp of its date, unless its context is later.
+//! - A prompt first attempt gets a timestamp above that on the coordinator's disk.
+//! - A library's retried or delayed write keeps the timestamp of its date, unless its context is later.
 
 use std::collections::BTreeMap;
 
@@ -27,14 +27,14 @@ use crate::{
     world::World,
 };
 
-const GUARANTEE: &str = "stamps (P1)";
+const GUARANTEE: &str = "timestamps (P1)";
 /// A write counts as delayed if a node starts to execute it this many nanoseconds after the client sent it.
 const DELAY_THRESHOLD: u64 = DELAY_THRESHOLD_MS * 1_000_000;
 pub(super) const DELAY_THRESHOLD_MS: u64 = 250;
 /// A replica that cannot create a version within this many nanoseconds may forward the write, and retry it.
 const FORWARDS_AFTER: u64 = 90_000_000;
-/// How long a node may take to learn what the other nodes' clocks show, in nanoseconds. This is the timeout
-/// of its request for their time.
+/// The maximum error of a node's cluster time, in nanoseconds. It equals the timeout for reading a peer's
+/// clock.
 const CLOCK_TOLERANCE: u64 = 2_000_000_000;
 /// The tolerance for timestamps, which count in milliseconds and may run ahead in a burst of writes.
 const ROUNDING_MS: u64 = 10;
@@ -54,14 +54,14 @@ pub struct TimestampOracle {
     keys: Vec<KeyTimestamps>,
 }
 
-/// A dot that a node minted with a last-write-wins timestamp.
+/// A write to which a node has just assigned a last-write-wins timestamp.
 #[derive(Clone, Copy, Debug)]
 pub struct TimestampedWrite {
     /// The operation that got the dot.
     pub op: OpIndex,
     /// The timestamp of the new version.
     pub timestamp: HlcTimestamp,
-    /// The true time in unix milliseconds; `None` if the node cannot know it.
+    /// The true time in Unix milliseconds; `None` if the node cannot know it.
     pub time_ms: Option<u64>,
     /// True if the coordinator read from a majority before it wrote, and no earlier attempt of the write was
     /// executed. Such a write may get its timestamp as late as the end of that read.
@@ -111,7 +111,7 @@ impl TimestampOracle {
             && op.reuse == IdReuse::No
         {
             let detail =
-                format!("{index:?} is stamped {timestamp}, and its author had seen {floor}");
+                format!("{index:?} has timestamp {timestamp}, and its author had seen {floor}");
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let Some(time_ms) = write.time_ms else {
@@ -121,7 +121,7 @@ impl TimestampOracle {
         let oldest = time_ms - (at.saturating_sub(op.started) + CLOCK_TOLERANCE) / 1_000_000;
         if !(oldest..=most).contains(&timestamp.ms()) {
             let detail = format!(
-                "{index:?} of key {} is stamped {timestamp} at {time_ms}, after {before:?}",
+                "{index:?} of key {} has timestamp {timestamp} at {time_ms}, after {before:?}",
                 op.key
             );
             return Err(Violation::new(GUARANTEE, at, detail));
@@ -139,14 +139,14 @@ impl TimestampOracle {
         let winner = other.timestamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).timestamps).max();
-        // Only its date shows that a write is delayed.
+        // Nodes can detect the delay only from the date in a library-generated operation id.
         if is_late
             && op.id.is_some_and(|id| !id.is_app_chosen)
             && matches!(other.outcome, OpStatus::Acknowledged { .. })
             && winner.is_some_and(|winner| winner < timestamp && seen < Some(&winner))
         {
             let detail = format!(
-                "{index:?} of key {}, first sent at {}, is stamped {timestamp}, above {last:?}, \
+                "{index:?} of key {}, first sent at {}, has timestamp {timestamp}, above {last:?}, \
                  acknowledged and sent at {} with {winner:?}",
                 op.key, op.started, other.started
             );
@@ -156,7 +156,7 @@ impl TimestampOracle {
     }
 }
 
-/// Checks that an acknowledged write has not lost against a version that its author had seen. Unlike
+/// Checks that an acknowledged write has not lost against a version that its client had seen. Unlike
 /// [`TimestampOracle::check_timestamp`], this does not rely on the timestamp that the node reports.
 pub(super) fn check_beats_context(
     history: &History,
@@ -195,7 +195,7 @@ pub(super) fn date_ms(op_id: u128) -> Option<u64> {
 }
 
 impl World {
-    /// Records the writes in an input.
+    /// Classifies how each write in an input has arrived, for `check_timestamp_order`.
     pub(super) fn record_arrivals(&mut self, node: usize, machine: &Node, input: &Input) {
         let (writes, is_direct) = if let Input::Request(attempt) = input {
             if let Request::Put(write) | Request::Delete(write) = &attempt.request {
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    /// Checks a new stamp against the way in which its write has arrived.
+    /// Checks a new timestamp against the way in which its write has arrived.
     pub(super) fn check_timestamp_order(
         &self,
         node: usize,
@@ -300,7 +300,7 @@ impl World {
         };
         violated.map_or(Ok(()), |bound| {
             let detail = format!(
-                "{index:?} has arrived as {arrival:?}, and is stamped {timestamp} despite {bound}"
+                "{index:?} has arrived as {arrival:?}, and has timestamp {timestamp} despite {bound}"
             );
             Err(Violation::new(GUARANTEE, self.now, detail))
         })

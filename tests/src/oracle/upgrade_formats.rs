@@ -1,7 +1,7 @@
 //! Until an upgrade is finalized, nodes send and store only what the previous release understands.
 //!
-//! The oracle does not consult the gates, because a forgotten gate is the bug to find. It compares with the
-//! frozen vocabulary in `formats/v2.txt` and in this file, which change only after a release.
+//! The oracle ignores the code's version gates, because a missing gate is the bug to find. It uses the frozen
+//! formats in `upgrade_formats/v2.txt` and in this file, which change only after a release.
 
 mod serde_names;
 

@@ -117,7 +117,7 @@ impl DisabledFaults {
         }
     }
 
-    /// Parses names separated by commas; none if a name is unknown.
+    /// Parses names separated by commas; `None` if a name is unknown.
     #[must_use]
     pub fn parse(names: &str) -> Option<Self> {
         let mut set = Self::NONE;

@@ -1,7 +1,7 @@
-//! The end of a random run: every key that clients have used takes a write through every node.
+//! Checks at the end of a run that every used key accepts a write through every node.
 //!
-//! Faults must leave nothing behind that locks a writer out. These writes come after the oracles of the final
-//! state, because they would repair what those look for.
+//! No fault may leave state behind that blocks writers. These writes follow the final-state checks, because
+//! they could repair the defects that those checks look for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ use crate::{
 
 /// How many writes are sent together.
 const BATCH_SIZE: usize = 32;
-/// How often a write is repeated alone. A batch may exceed the small limits of some runs.
+/// How often a failed write is retried individually. A batch may exceed the low limits of some runs.
 const REPEATS_MAX: u64 = 5;
 /// The upper 64 bits of the operation ids.
 const ID_TAG: u128 = 0x4c61_7374_2020_2020 << 64;
@@ -45,7 +45,7 @@ enum TargetKey {
 }
 
 impl World {
-    /// Writes each key through each node that is not lost for good.
+    /// Writes each key through each surviving node.
     pub(super) fn write_everything(&mut self) -> CheckResult {
         // An operator's request to drain a node may have arrived after the faults had ended.
         self.undrain_all();
@@ -159,7 +159,7 @@ impl World {
     /// Returns a put that replaces the stored values, because a key may be full of siblings.
     fn final_put(&mut self, node: usize, key: u32) -> Attempt {
         let mut op = Op::new(key, false, self.now);
-        // Like the other last writes, it has no date: the clocks of the nodes may have stayed wrong.
+        // Use an undated operation id, like the other final writes, because node clocks may still be wrong.
         op.id = Some(ClientOpId {
             id: ID_TAG + ((self.history.ops.len() as u128) << 48),
             is_app_chosen: false,
@@ -174,7 +174,7 @@ impl World {
         }
         let index = self.history.push(op);
         let mut attempt = self.workload.write(0, index, &mut self.history);
-        // The operator's requests reach the nodes of every site.
+        // Send it as an admin call, so that it is not rerouted to the client's site.
         attempt.call = Call::Admin;
         self.workload.retarget(attempt, node)
     }

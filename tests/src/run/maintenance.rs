@@ -1,9 +1,8 @@
-//! Maintenance at the end of every run: checks that the scrub finds damage and that `verify` finds
-//! nothing.
+//! Checks at the end of every run that a scrub detects corruption, and that `verify` reports nothing.
 //!
-//! When the cluster is at rest, some records are damaged, and every node is told to scrub. By the
-//! end of its pass, it must have reported its damage, although nobody read the records. The other
-//! replicas repair them. Then all records are verified.
+//! Once the cluster is idle, some records are corrupted and every node is asked to scrub. Each node must
+//! report its corrupt records by the end of its pass, although no client reads them. The other replicas then
+//! repair the records, and finally all records are verified.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +22,14 @@ use crate::{
 };
 
 const SECOND: u64 = 1_000_000_000;
-/// The most records that are damaged before the final scrub.
+/// The most records that are corrupted before the final scrub.
 const CORRUPT_RECORDS_MAX: usize = 6;
 
 /// An operator who drains random nodes, puts them back into service, and changes the transfer share.
 #[derive(Debug)]
 pub(crate) struct DrainOperator {
     rng: Rng,
-    /// Mean time between two requests; none if the run has no such operator.
+    /// Mean time between two requests; `None` if the run has no such operator.
     interval: Option<u64>,
     nodes: usize,
 }
@@ -85,14 +84,14 @@ impl World {
         }
     }
 
-    /// Damages some records, one copy or two of three, and waits until the scrub has found them and
+    /// Corrupts some records, one copy or two of three, and waits until the scrub has found them and
     /// the other replicas have repaired them.
     ///
     /// # Errors
     ///
-    /// If damage is not found or not repaired in time.
+    /// If corruption is not found or not repaired in time.
     pub(crate) fn scrub_everything(&mut self) -> CheckResult {
-        // After a lying disk, more damage could destroy the last copy.
+        // After a lying disk, more corruption could destroy the last copy.
         if self.violation.is_some() || self.options.dir_faults.lying_disk {
             return Ok(());
         }
@@ -111,7 +110,7 @@ impl World {
                 }
             }
             for &(_, key) in corrupt.iter().filter(|(struck, _)| *struck == node) {
-                // Allow five more seconds: a node that has the record in its cache overwrites the damage
+                // Allow five more seconds: a node that has the record in its cache overwrites the corruption
                 // without reporting it.
                 let soon = self.now + 5 * SECOND;
                 while self.is_missed_by_scrub(node, key) {
@@ -141,19 +140,19 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a damaged record still exists and its node has not reported it. Garbage
-    /// collection or the compaction of its clock may have replaced the record.
+    /// Returns whether a corrupt record still exists and its node has not reported it. A purge or a version
+    /// vector compaction may have replaced the record.
     fn is_missed_by_scrub(&self, node: usize, key: u32) -> bool {
         let name = &self.workload.keys()[index_of(key)];
         let is_there = self.record_bytes(node, key).is_some() && self.record(node, key).is_none();
         is_there && !self.reported_corrupt.contains(&(node, name.clone()))
     }
 
-    /// Damages some records. Returns the copies that the scrub must find. The other damaged copies can
+    /// Corrupts some records. Returns the copies that the scrub must find. The other corrupt copies can
     /// no longer be read at all, and are found by comparing replicas.
     fn corrupt_random_records(&mut self) -> BTreeSet<(usize, u32)> {
         let mut rng = Rng::new(self.options.seed, 0x5c0b);
-        // Draws the keys of which a second copy is damaged.
+        // Draws the keys of which a second copy is corrupted.
         let mut second = Rng::new(self.options.seed, 0x5c0c);
         let mut corrupt = BTreeSet::new();
         let mut struck = BTreeSet::new();
@@ -161,7 +160,7 @@ impl World {
             let key = rng.index(self.options.workload.keys);
             let owners = self.layout.owners[key].clone();
             let mut nodes = vec![*rng.pick(&owners)];
-            // Damage only keys with several replicas, so that another node can repair the record.
+            // Corrupt only keys with several replicas, so that another node can repair the record.
             let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = owners.len() > 2 && second.chance(500_000);
@@ -172,8 +171,8 @@ impl World {
             {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
-            // Damage at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
-            // cannot find further damage in it.
+            // Corrupt at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
+            // cannot find further corruption in it.
             let token = self.layout.record_keys[index_of(key)].token;
             if !repairable || !struck.insert(Depth::MIN.leaf_of(token)) {
                 continue;
@@ -188,7 +187,7 @@ impl World {
     }
 
     /// Returns whether a key has a value that does not expire, so that it cannot be garbage-collected.
-    /// Only such keys get two damaged copies: if the third copy disappeared, they could never be
+    /// Only such keys get two corrupt copies: if the third copy disappeared, they could never be
     /// repaired.
     fn has_permanent_value(&self, node: usize, key: u32) -> bool {
         self.record(node, key).is_some_and(|record| {
@@ -222,13 +221,13 @@ impl World {
         let mut records = 0;
         while self.violation.is_none() {
             if limit < self.now {
-                return maintenance::false_alarm("no answer to verify", self.now);
+                return maintenance::false_alarm("no response to verify", self.now);
             }
             let Some(page) = self.verify_page(after.clone()) else {
                 continue;
             };
             // Ask again later if a difference may be temporary. A repaired record stays marked as suspect
-            // until all replicas have answered, and a replica of a strong key may have missed the last Paxos
+            // until all replicas have responded, and a replica of a strong key may have missed the last Paxos
             // round.
             let mut found = page.differences.iter();
             let waits = found.any(|found| {
@@ -260,11 +259,11 @@ impl World {
             after = next;
         }
         // Accept any count between the numbers of stored records before and after `verify`, because garbage
-        // collection goes on meanwhile.
+        // collection continues meanwhile.
         let now = self.records_stored();
         let stored = now.min(before)..=now.max(before);
         if self.violation.is_none() && !stored.contains(&records) {
-            // Records may have been both collected and created meanwhile. Then only another pass can tell.
+            // Records may have been both purged and created meanwhile, so repeat the pass.
             if self.purged_at >= began {
                 return self.verify_everything();
             }
@@ -280,7 +279,7 @@ impl World {
         counts.sum()
     }
 
-    /// Asks for one page of `verify`; none if no answer comes.
+    /// Requests one page of `verify`. Returns `None` if none arrives within ten seconds.
     pub fn verify_page(&mut self, after: Bytes) -> Option<VerifyPage> {
         self.verify_reply = None;
         let after = Some(after).filter(|after| !after.is_empty());

@@ -1,4 +1,4 @@
-//! The line that repeats a run.
+//! Formats and parses the replay line, which reproduces a run.
 //!
 //! It contains the seed, the changes from the command line, and a hash of the options. If a later
 //! build draws other options from the seed, the replay reports that, and does not pass silently.
@@ -47,7 +47,7 @@ pub enum ReplayError {
 }
 
 impl RunSpec {
-    /// Returns the plan that runs a seed with its own options, without overrides.
+    /// Returns the specification of a seed's run without overrides.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl RunSpec {
         }
     }
 
-    /// Returns the options of this plan.
+    /// Draws the seed's options and applies the overrides.
     #[must_use]
     pub fn options(&self) -> Options {
         let mut options = Options::from_seed(self.seed).with_dir_faults(self.dir_faults);

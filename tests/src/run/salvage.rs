@@ -76,9 +76,10 @@ impl World {
         self.discard_quarantined(node, stored)
     }
 
-    /// Returns whether a quarantined record has a row, which for a plain key has all values without a TTL.
+    /// Returns whether a quarantined record is listed and, for a plain key, includes all values without a
+    /// TTL.
     fn is_fully_listed(&self, node: usize, id: &Bytes, row: Option<&QuarantineRow>) -> bool {
-        // A node deletes the records that have become redundant at any time.
+        // The node may have deleted the record meanwhile because it became redundant.
         let Some(bytes) = self.processes[node].disk.synced(Table::Meta, id) else {
             return true;
         };

@@ -1,7 +1,6 @@
-//! Makes a failing run smaller: shorter, and with fewer faults, as long as it breaks the same
-//! promise.
+//! Shrinks a failing run to a shorter one with fewer faults that violates the same guarantee.
 //!
-//! The search is greedy and limited by wall time. Every smaller run is a plan that can be repeated.
+//! The search is greedy and limited by wall time. Every candidate is a reproducible [`RunSpec`].
 
 use std::time::{Duration, Instant};
 
@@ -61,8 +60,7 @@ impl Shrinker {
         same
     }
 
-    /// Shortens the phase with faults: to the time of the failure, then again and again by a half
-    /// or a quarter.
+    /// Shortens the fault phase to the time of the failure, and then repeatedly by a half or a quarter.
     fn shorten(&mut self) {
         let at = self
             .report

@@ -1,4 +1,4 @@
-//! Runs many seeds on several threads, and sums up their results.
+//! Runs many seeds on several threads, and aggregates their results.
 //!
 //! Runs share nothing, so each thread takes the next seed when it has finished one. Every tenth
 //! seed runs a second time without encoding. Both runs must have the same hash, and the difference
@@ -22,7 +22,7 @@ use crate::{
     run::{Report, replay::RunSpec},
 };
 
-/// Sums over all runs.
+/// Totals over all runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// Number of runs.
@@ -39,9 +39,9 @@ pub struct Summary {
     pub retries: u64,
     /// The number of injected faults, by the name of their class.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Counts of the wrong results that oracles tolerated because a fault may explain them.
+    /// The exemptions that oracles granted, over all runs.
     pub exemptions: ExemptionCounts,
-    /// The violated guarantees, each with the plan (seed and overrides) that repeats its run.
+    /// The violations, each with the seed and overrides that reproduce it.
     pub violations: Vec<(RunSpec, Violation)>,
     /// The longest time that any run needed after its faults until all replicas agreed, in simulated seconds.
     pub recovery_seconds_max: u64,
@@ -190,7 +190,7 @@ pub struct SoakOptions {
     pub first_seed: u64,
 }
 
-/// Runs seed after seed until the time or the seeds are used up, or a promise is broken. `progress`
+/// Runs seed after seed until the time or the seeds are used up, or a guarantee is violated. `progress`
 /// is called after every run.
 pub fn soak(soak: SoakOptions, progress: impl Fn(&Report) + Sync) -> Summary {
     let started = Instant::now();

@@ -1,7 +1,7 @@
 //! Operator requests for scripted tests: changes of the ring and of buckets, sent to a node that the test
 //! chooses.
 //!
-//! Requests can be sent without waiting for the answer, so that the node can die meanwhile.
+//! Requests can be sent without waiting for the response, so that the node can die meanwhile.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub enum NodeChange {
     Weight,
 }
 
-/// The result for the operator: an answer, an error, or none if there was no answer.
+/// The result of a ring request. `Err(None)` means that no ring status or error was received.
 pub type RingResult = Result<RingStatus, Option<ErrorBody>>;
 
 impl TestCluster {
@@ -50,11 +50,11 @@ impl TestCluster {
         self.start_admin(node, request.with_timeout(5_000), 5_000)
     }
 
-    /// Waits for the answer about a bucket.
+    /// Waits for the response to a bucket request.
     ///
     /// # Errors
     ///
-    /// The node's error, or none if there was no answer.
+    /// The node's error, or none if there was no response.
     pub fn await_bucket(&mut self, serial: u64) -> Result<BucketInfo, Option<ErrorBody>> {
         match self.await_admin(serial) {
             Some(Response::Bucket(bucket)) => Ok(bucket),
@@ -96,7 +96,7 @@ impl TestCluster {
         }
     }
 
-    /// Sends a request to a node, and waits for the answer, which no oracle checks.
+    /// Sends a request to a node, and waits for the response, which no oracle checks.
     pub fn request(&mut self, node: usize, request: Request, timeout_ms: u32) -> Option<Response> {
         let serial = self.start_admin(node, request, timeout_ms);
         self.await_admin(serial)
@@ -116,7 +116,7 @@ impl TestCluster {
         serial
     }
 
-    /// Waits for the answer about the ring.
+    /// Waits for the response to a ring request.
     pub fn await_ring(&mut self, serial: u64) -> RingResult {
         match self.await_admin(serial) {
             Some(Response::RingChange(reply)) => Ok(*reply),
@@ -125,7 +125,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits for the answer to [`start_admin`](Self::start_admin).
+    /// Waits for the response to [`start_admin`](Self::start_admin).
     pub fn await_admin(&mut self, serial: u64) -> Option<Response> {
         self.await_result(serial);
         let outcome = self
@@ -139,7 +139,7 @@ impl TestCluster {
         Some(Response::clone(response))
     }
 
-    /// Sends the operator's request to a node, and waits for the answer.
+    /// Sends the operator's request to a node, and waits for the response.
     pub fn ring_request(&mut self, node: usize, request: RingRequest) -> RingResult {
         let serial = self.start_ring(node, request);
         self.await_ring(serial)
@@ -149,7 +149,7 @@ impl TestCluster {
     ///
     /// # Panics
     ///
-    /// If the node refuses one of the changes.
+    /// If the node rejects one of the changes.
     pub fn stage(&mut self, by: usize, changes: &[(NodeChange, usize)]) -> String {
         for (stage, node) in changes {
             let node = format!("n{}", node + 1);

@@ -1,4 +1,4 @@
-//! Stories of large clusters: what an idle node costs, and the replacement of a tenth of the members.
+//! Helpers for large clusters: measuring idle traffic, and replacing a tenth of the members.
 
 use std::time::Duration;
 
@@ -15,17 +15,17 @@ const KEYS: u32 = 200;
 const CONNECTED_SECONDS: u32 = 5;
 const MEASURED_SECONDS: u32 = 60;
 
-/// What the average node of an idle cluster does.
+/// The average network usage of a node in an idle cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleCost {
-    /// The messages that it sends in a second.
+    /// Messages sent per second.
     pub messages: f64,
-    /// The peers to which it needs a connection.
+    /// The number of peers to which the node needs a connection.
     pub peers: f64,
 }
 
 impl Options {
-    /// Returns the options of a calm cluster with the product's own intervals of anti-entropy.
+    /// Returns the options of a fault-free cluster with the default anti-entropy interval.
     #[must_use]
     pub fn large(seed: u64, nodes: usize, spare: usize) -> Self {
         let mut options = Self::fault_free(seed);
@@ -41,7 +41,7 @@ impl Options {
 }
 
 impl TestCluster {
-    /// Lets the cluster come to rest, and measures it for a minute.
+    /// Waits for the cluster to become idle, and measures its traffic for a minute.
     #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
     pub fn idle_cost(&mut self) -> IdleCost {
         self.wait(40_000);

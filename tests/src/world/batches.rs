@@ -1,7 +1,7 @@
 //! Batches: requests that arrive together, and messages that share a frame.
 //!
-//! What shares a frame is lost, doubled and delayed together. The oracles check each key and each message
-//! as if it were alone, because a batch changes no promise.
+//! Messages in one frame are lost, duplicated and delayed together. The oracles check each key and message
+//! individually, because batching changes no guarantee.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::{
     world::{Event, Payload, World, codec::MUST_ROUND_TRIP, rng::Rng, trace::approx_bytes},
 };
 
-/// How long a node gathers the messages for a peer, in nanoseconds. A server does so while it holds its lock.
+/// How long messages to one peer are coalesced, in nanoseconds. A real server coalesces while holding its
+/// lock.
 const COALESCE_DELAY: u64 = 200_000;
 /// The chance per million that a client's next request is a batch.
 const BATCH_CHANCE: u32 = 200_000;
@@ -70,7 +71,7 @@ impl World {
         }
     }
 
-    /// Puts a message on the network, alone or with those that follow it.
+    /// Sends a message immediately, or buffers it to share a frame with the following messages.
     pub(super) fn transmit(
         &mut self,
         from: usize,
@@ -113,7 +114,7 @@ impl World {
         if let Some(second) = arrivals.second {
             self.plan_delivery(second, from, to, messages.clone());
         }
-        // A delay that aims at strong keys must not hit the others in their frame.
+        // Delay Paxos messages individually, so that the other messages in the frame are unaffected.
         let mut punctual = Vec::new();
         for message in messages {
             match self.strong.delay(self.now, to, &message) {

@@ -10,7 +10,7 @@ use quorate_gossip::Instant;
 /// Unix milliseconds at the start of every run.
 const WALL_START_MS: u64 = 1_700_000_000_000;
 
-/// Returns the true time in unix milliseconds.
+/// Returns the true time in Unix milliseconds.
 #[must_use]
 pub const fn unix_ms(now: u64) -> u64 {
     WALL_START_MS + now / 1_000_000
@@ -55,7 +55,7 @@ impl Clock {
         self.wall_offset_ms = OFFSET_BIAS_MS.saturating_add_signed(offset_ms);
     }
 
-    /// What the node's clocks show at the world's time `now`.
+    /// Returns the node's clock readings at the simulated time `now`.
     #[must_use]
     pub fn moment(&self, now: u64) -> Moment {
         let elapsed = now.saturating_sub(self.booted_at);

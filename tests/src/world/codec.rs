@@ -1,4 +1,4 @@
-//! Passes requests and answers through the product's codec, so that the simulator finds its bugs too.
+//! Passes requests and responses through the product's codec, so that the simulator finds its bugs too.
 
 use bytes::BytesMut;
 use quorate_wire::{
@@ -17,7 +17,7 @@ pub(super) fn reencode_request(request: &Request) -> Request {
     Request::decode(frame.kind, &frame.body).expect(MUST_ROUND_TRIP)
 }
 
-/// Encodes and decodes an answer with the product's codec, as the network does.
+/// Encodes and decodes a response with the product's codec, as the network does.
 pub(super) fn reencode_response(response: &Response) -> Response {
     let mut out = BytesMut::new();
     response.append_to(&mut out, 1).expect(MUST_ROUND_TRIP);

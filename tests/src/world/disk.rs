@@ -100,7 +100,7 @@ impl Disk {
         } else if matches!(completions[..], [Completion::Scanned { .. }])
             && self.synced(Table::Meta, META_QUARANTINE_KEY).is_some()
         {
-            // A quarantine waits for a failed scan, and no write can repair the record meanwhile.
+            // The quarantine is blocked on this failed scan, and no write can repair the record meanwhile.
             self.worker.engine_mut().end_read_errors();
         }
         completions
@@ -275,7 +275,7 @@ impl Disk {
         self.worker.engine_mut().fail_next_open();
     }
 
-    /// Commits a store command at once. A process uses this for the writes at its start.
+    /// Commits a store command without simulated latency. Used for a process's startup writes.
     pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
         self.worker.execute([command])
     }
@@ -383,7 +383,7 @@ impl Disk {
         engine.crash_with_corruption(&mut self.engine_rng);
     }
 
-    /// Damages one stored object, or one of its pieces; false if it is not there.
+    /// Corrupts one stored record, or one of its chunks. Returns false if it does not exist.
     pub fn corrupt(&mut self, key: &Bytes) -> bool {
         if self.rng.chance(500_000) && self.corrupt_chunk(key) {
             return true;
@@ -396,8 +396,8 @@ impl Disk {
         self.corrupt_as(key, rot)
     }
 
-    /// Like [`corrupt`](Self::corrupt), but scans can still pass the object. Only a write repairs an unreadable
-    /// object here, and a former owner gets none. The real engine drops the block: see `lose_block`.
+    /// Like [`corrupt`](Self::corrupt), but scans still succeed. Here only a write repairs an unreadable
+    /// record, and a former owner receives none. The real engine drops the block instead: see `lose_block`.
     pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
         let rot = *self
             .rng
@@ -405,19 +405,19 @@ impl Disk {
         self.rng.chance(500_000) && self.corrupt_chunk(key) || self.corrupt_as(key, rot)
     }
 
-    /// Damages one stored object in this way; false if it is not there.
+    /// Applies the corruption `rot` to one stored record. Returns false if it does not exist.
     pub fn corrupt_as(&mut self, key: &Bytes, rot: ValueCorruption) -> bool {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, rot)
     }
 
-    /// Corrupts one hint in this way.
+    /// Applies the corruption `rot` to one hint.
     pub fn corrupt_hint(&mut self, key: &Bytes, rot: ValueCorruption) {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(&mut self.engine_rng, Table::Hints, key, rot);
     }
 
-    /// Damages the first piece of a stored object; false if it has none.
+    /// Corrupts the first chunk of a stored record; false if it has none.
     pub fn corrupt_chunk(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
         let rot = *self.rng.pick(&[
@@ -443,7 +443,7 @@ impl Disk {
         self.worker.engine().gaps().collect()
     }
 
-    /// Replaces one stored object by the value of another; false if it is not there.
+    /// Replaces one stored record by the value of another. Returns false if it does not exist.
     pub fn misdirect(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(
@@ -454,7 +454,7 @@ impl Disk {
         )
     }
 
-    /// Silently replaces one stored object.
+    /// Silently replaces one stored record.
     pub fn overwrite(&mut self, key: &Bytes, value: Bytes) {
         let write = Write::Put {
             table: Table::Objects,
@@ -465,7 +465,7 @@ impl Disk {
         let _ = self.worker.engine_mut().commit(&[write], Persist::Now);
     }
 
-    /// Silently removes one stored object; false if it is not there.
+    /// Silently removes one stored record. Returns false if it does not exist.
     pub fn lose_record(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(

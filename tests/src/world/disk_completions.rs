@@ -1,8 +1,8 @@
-//! Decides when nodes learn what their disks have done.
+//! Schedules disk operations and the delivery of their completions.
 //!
-//! A real node learns of a commit after it ends, so its reads may show writes that it does not know to
-//! be complete. A read looks at the data at some time between the command and its answer. So reads
-//! overtake each other and the commits, and their answers may be outdated.
+//! A real node is notified of a commit after it ends, so reads may return writes whose completion is still
+//! pending. A read accesses the data at some time between its command and its completion. Reads can therefore
+//! overtake each other and commits, and their results may be outdated.
 
 use quorate_core::storage::{Command, Completion};
 
@@ -55,7 +55,7 @@ impl World {
         self.record_health();
     }
 
-    /// Lets the hanging reads of a node's disk go on, in any order.
+    /// Resumes a node's hanging disk reads, in random order.
     pub fn resume_reads(&mut self, node: usize) {
         let disk = &mut self.processes[node].disk;
         for step in disk.release_reads() {

@@ -30,11 +30,11 @@ pub enum Event {
         /// The message.
         payload: Payload,
     },
-    /// The first node packs the messages that it has for the second, and sends them.
+    /// The buffered messages of this (sender, receiver) pair are packed into frames and sent.
     FlushFrames(usize, usize),
     /// A client's request arrives.
     Request(Box<Attempt>),
-    /// A client receives the answer to one of its attempts, or an error.
+    /// A client receives the response to one of its attempts, or an error.
     ClientOutcome(u64, CallOutcome),
     /// A node's timer fires. The second field counts the node's starts, so that a timer from before a restart
     /// is ignored.
@@ -50,7 +50,7 @@ pub enum Event {
     DiskCompletions(usize, u32, Vec<Completion>),
     /// A client begins an operation.
     Operation,
-    /// A client that still awaits the answer to a write sends the same write to a second node. The field is
+    /// A client that still awaits the response to a write sends the same write to a second node. The field is
     /// the serial number of the first request.
     HedgeWrite(u64),
     /// A client lists keys.
@@ -63,7 +63,7 @@ pub enum Event {
     CounterOp,
     /// A client begins an operation on a document.
     Document,
-    /// A client repeats the write of a document that has this number.
+    /// A client retries the document write with this operation number.
     DocumentRetry(usize),
     /// The client of the expiring key with this number takes its next step.
     ExpiringKeyOp(usize),
@@ -93,18 +93,18 @@ pub enum Event {
     Drain,
     /// A client creates, changes or drops a bucket.
     BucketChange,
-    /// A client uses a bucket whose history breaks.
+    /// A fencing-token client sends its next request.
     FencingTokenOp,
-    /// A client loads, reads or writes the bucket that is swapped.
+    /// A client sends a request to the bulk-loaded bucket.
     BulkLoadOp,
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.
     RedisCommand(usize, usize, StrongOpId),
-    /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
+    /// A node responds to a request that it made for its queued Redis commands. The fields are the node, how
     /// often it has been started, the key, and the response.
     RedisResponse(usize, u32, usize, Box<Response>),
-    /// A client no longer waits for the answer to a Redis command.
+    /// A Redis client times out.
     ClientTimeout(StrongOpId),
 }
 

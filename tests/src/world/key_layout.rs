@@ -28,7 +28,7 @@ pub const COUNTER_BUCKET: &str = "counters";
 pub const SET_BUCKET: &str = "sets";
 /// The name of the bucket of documents.
 pub const DOCUMENT_BUCKET: &str = "documents";
-/// The top field of the documents that has an index of numbers, and the name of that index.
+/// The top-level document field that has a number index. The index has the same name.
 pub const DOCUMENT_INDEX: &str = "a";
 
 /// A ring has this many partitions, or more if it has more nodes.
@@ -41,9 +41,9 @@ const REPLICAS_MAX: u8 = 5;
 #[derive(Debug)]
 pub struct KeyLayout {
     ring: Arc<Ring>,
-    /// The bucket of all keys.
+    /// The bucket of the main workload.
     pub bucket: BucketId,
-    /// The placement of that bucket in the newest configuration.
+    /// The main bucket's placement in the newest configuration.
     pub placement: Placement,
     /// The placement of the strong bucket.
     pub strong_placement: Placement,
@@ -55,7 +55,7 @@ pub struct KeyLayout {
     pub document_bucket: Option<BucketId>,
     /// Per key: its owners in order of preference, as indexes of nodes.
     pub owners: Vec<Vec<usize>>,
-    /// Per key: the names of its owners.
+    /// For each key, the names of its current and former owners.
     pub owner_names: Vec<Vec<String>>,
     /// Indexed by the key's number in the run: the identifier (`RecordKey`) by which nodes name the key's
     /// record.
@@ -66,7 +66,7 @@ pub struct KeyLayout {
 }
 
 impl KeyLayout {
-    /// Returns the layout of these keys on the founding members.
+    /// Returns the layout of these keys on the initial members.
     ///
     /// # Panics
     ///
@@ -115,7 +115,7 @@ impl KeyLayout {
         self.record_keys.push(key);
     }
 
-    /// Returns the owners of a strong key in the founding ring, and the key of its record.
+    /// Returns the owners of a strong key in the initial ring, and the key of its record.
     ///
     /// # Panics
     ///
@@ -144,7 +144,7 @@ impl KeyLayout {
     }
 
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
-    /// answers in flight may still name them.
+    /// responses in flight may still name them.
     pub fn update_owners(&mut self, config: &ClusterConfig) {
         let ring = &config.ring;
         let buckets = Catalogue::from_bytes(&config.buckets).ok();
@@ -188,7 +188,7 @@ impl KeyLayout {
             .expect("the names of sites are good")
     }
 
-    /// Returns the founding ring.
+    /// Returns the initial ring.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
         Arc::clone(&self.ring)
@@ -200,7 +200,7 @@ impl KeyLayout {
 pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
     ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
-        // With a predecessor, the cluster counts as one that the previous release has founded.
+        // A nonzero predecessor hash marks the cluster as bootstrapped by the previous release.
         previous_hash: run.upgrades.into(),
         version: if run.upgrades {
             ClusterVersion::OLDEST
@@ -216,7 +216,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
 ///
 /// # Panics
 ///
-/// If the product refuses to create one of the buckets.
+/// If one of the buckets cannot be created.
 #[must_use]
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;

@@ -1,10 +1,9 @@
 //! The network: decides when messages between nodes, and between clients and nodes, arrive.
 //!
-//! The options say how many messages are lost, delayed, duplicated or reordered. A cut link loses
-//! all messages. A clogged link holds them back, and then delivers all at once. A busy link sends
-//! one after the other, and a narrow link needs time for every byte. Links are directed, and each
-//! has its own speed. Clients use streams, so their requests and answers are lost or late, but
-//! never duplicated.
+//! The options set how many messages are lost, delayed, duplicated or reordered. A cut link loses all
+//! messages. A stalled link holds them back, and then delivers them in a burst. Links may also take time per
+//! message and per byte, which causes queueing. Links are directed, and each has its own latency. Clients use
+//! streams, so their requests and responses may be lost or late, but are never duplicated.
 
 use crate::{options::NetOptions, world::rng::Rng};
 
@@ -23,20 +22,20 @@ pub struct NetCounts {
     pub late: u64,
     /// The number of messages that arrived before one that was sent earlier on the same link.
     pub reordered: u64,
-    /// The number of messages that a clogged link held back and delivered later.
+    /// The number of messages that a stalled link held back and delivered later.
     pub stalled: u64,
     /// The number of messages that had to wait while their link transmitted earlier ones.
     pub queued: u64,
     /// The number of messages that were dropped because their link's queue was full.
     pub queue_drops: u64,
-    /// The number of client requests, and answers to clients, that were lost.
+    /// The number of client requests, and responses to clients, that were lost.
     pub client_lost: u64,
 }
 
 /// When the copies of one message arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ArrivalTimes {
-    /// When the message arrives; none if it was lost.
+    /// When the message arrives; `None` if it was lost.
     pub first: Option<u64>,
     /// When the duplicate arrives, if there is one.
     pub second: Option<u64>,
@@ -64,9 +63,9 @@ struct Link {
 /// What can happen to a message on a link that is not cut.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LinkFault {
-    /// It was lost at random.
+    /// The message was dropped at random.
     Loss,
-    /// It got an extra delay.
+    /// The message got an extra delay.
     Delay,
     /// Queueing and transmission took longer than `CONGESTION_THRESHOLD`.
     Congestion,
@@ -123,7 +122,7 @@ impl Network {
         used.count()
     }
 
-    /// Lengthens the links between sites.
+    /// Adds the cross-site latency to the links between sites.
     pub fn set_site_delays(&mut self, sites: &crate::options::SiteOptions) {
         for (at, link) in self.links.iter_mut().enumerate() {
             let is_near = sites.site(at / self.nodes) == sites.site(at % self.nodes);
@@ -201,7 +200,7 @@ impl Network {
         (delay, tail)
     }
 
-    /// Sends a message between a client and a node. Returns when it arrives; none if it is lost.
+    /// Sends a message between a client and a node. Returns when it arrives; `None` if it is lost.
     pub fn client_send(&mut self, now: u64) -> Option<u64> {
         if self.rng.chance(self.options.client_loss) {
             self.counts.client_lost += 1;
@@ -222,7 +221,7 @@ impl Network {
         self.links[from * self.nodes + to].cut
     }
 
-    /// Returns whether a link between two of `nodes` has had this trouble at any time from `since` on.
+    /// Returns whether a link between two of `nodes` has had this fault at any time from `since` on.
     pub(crate) fn had_fault(&self, fault: LinkFault, nodes: &[usize], since: u64) -> bool {
         let mut links = nodes.iter().flat_map(|from| {
             nodes
@@ -280,7 +279,7 @@ impl Network {
         wait(one, other) + wait(other, one)
     }
 
-    /// Restores every link that was cut or clogged.
+    /// Restores every link that was cut or stalled.
     pub fn restore_links(&mut self) {
         for link in &mut self.links {
             link.cut = false;
@@ -348,7 +347,7 @@ mod tests {
             let at = net
                 .send(now, 0, 1, 9)
                 .first
-                .expect("nothing is lost on a calm network");
+                .expect("nothing is lost on a fault-free network");
             assert!(at > last);
             last = at;
         }

@@ -1,4 +1,4 @@
-//! The bytes of every message, and the handling of invalid bytes.
+//! Golden-byte tests of every message, and tests of invalid input.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -670,7 +670,6 @@ fn huge_declared_lengths_fail_without_allocation() {
     assert!(Response::decode(kind::BUCKETS_REPLY, b"\xdf\xff\xff\xff\xff").is_err());
 }
 
-/// Generates any message kind number, known or unknown.
 #[test]
 fn error_codes_are_encoded_by_name() {
     for code in [

@@ -1,4 +1,4 @@
-//! Random messages and random bytes.
+//! Property tests of the codec, with random messages and random bytes.
 
 use proptest::prelude::*;
 

@@ -1,10 +1,10 @@
-//! Decides who may do what: the one check of roles, grants and revocations, for all ports.
+//! Authorization: checks roles, grants and revocations for all client protocols.
 //!
-//! The table is part of the cluster configuration. Each node decides from its own copy, so it needs no other
-//! node to admit a user. The check never looks at the catalogue, so a refusal cannot tell whether a bucket
-//! exists.
+//! The access table is part of the cluster configuration. Each node checks its own copy, without contacting
+//! other nodes. The check never consults the bucket catalogue, so a rejection does not reveal whether a
+//! bucket exists.
 //!
-//! Not decided here: who a sender is (the server), and when a change is proposed (`agreement::buckets`).
+//! The server authenticates users, and `agreement::buckets` proposes changes to the table.
 
 use quorate_ring::ClusterConfig;
 use quorate_wire::{
@@ -16,39 +16,39 @@ use quorate_wire::{
 use super::buckets::{BUCKET_NAME_BYTES_MAX, BadCatalogue};
 use crate::message::{Principal, Role};
 
-/// Maximum number of patterns in one grant. Each request of a scoped user is compared with them.
+/// Maximum number of bucket name patterns in one grant. Each request of a scoped user is matched to them.
 pub const GRANT_PATTERNS_MAX: usize = 64;
 /// Maximum number of patterns in all grants together.
 pub const PATTERNS_MAX: usize = 4_096;
-/// Maximum number of revoked names and credentials together. Grants cannot take this room.
+/// Maximum number of revoked names and credentials together. Grants do not count towards this limit.
 pub const REVOCATIONS_MAX: usize = 4_096;
 
-/// What an action reaches.
+/// The resource that an action accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
-    /// No bucket: the ring, the state of the nodes, or the user's own connection.
+    /// Information open to every user: the ring, the state of the nodes, or the user's own connection.
     Public,
     /// The bucket of this name, whether it exists or not.
     Bucket(&'a str),
     /// The Redis channels whose names have this text before their first colon.
     Channel(&'a str),
-    /// Any bucket, or other users. No scoped credential has that right.
+    /// All buckets, or other users. Never accessible with a scoped credential.
     Cluster,
 }
 
 /// The right that an action needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Right<'a> {
-    /// The least role.
+    /// The minimum role.
     pub role: Role,
-    /// What the action reaches.
+    /// The resource that the action accesses.
     pub resource: Resource<'a>,
 }
 
 impl<'a> Right<'a> {
-    /// The right of every valid credential.
+    /// The right that every valid credential has.
     pub const PUBLIC: Self = Self::new(Role::Read, Resource::Public);
-    /// The right to read about all buckets and users.
+    /// The right to read information about all buckets and users.
     pub const READ_ALL: Self = Self::new(Role::Read, Resource::Cluster);
     /// The right to change the cluster.
     pub const ADMIN: Self = Self::new(Role::Admin, Resource::Cluster);
@@ -71,7 +71,7 @@ impl<'a> Right<'a> {
         Self::new(Role::Write, Resource::Bucket(bucket))
     }
 
-    /// Whoever reads a bucket may read all its contents. Only an administrator loads new ones.
+    /// Resolves a right on `BUCKET@ID`: reading needs read access to the bucket, and writing needs admin.
     fn resolve_generation(self) -> Self {
         let Resource::Bucket(name) = self.resource else {
             return self;
@@ -105,7 +105,7 @@ impl<'a> Right<'a> {
             Request::RingChange(request) if request.action == RingRequest::Transfers => {
                 Self::PUBLIC
             }
-            // A plan names buckets in its warnings.
+            // The warnings in a ring plan reveal bucket names.
             Request::RingChange(request) if request.action.is_query() => Self::READ_ALL,
             Request::RingChange(_) | Request::Access(_) | Request::Restore(_) => Self::ADMIN,
             Request::Maintenance(request) => Self::of_maintenance(&request.action),
@@ -194,7 +194,7 @@ impl AccessTable {
         }
     }
 
-    /// Refuses a principal that lacks the right.
+    /// Checks that the principal has the right.
     ///
     /// # Errors
     ///
@@ -231,7 +231,7 @@ impl AccessTable {
         Err(ErrorBody::new(ErrorCode::Denied, message))
     }
 
-    /// Removes the buckets that the principal may not read from an answer about the cluster.
+    /// Removes the buckets that the principal may not read from a response about the cluster.
     pub fn redact(&self, principal: &Principal, response: &mut Response) {
         let may_read = |bucket: &str| self.allows(principal, Right::read(bucket));
         match response {
@@ -245,7 +245,7 @@ impl AccessTable {
                     short.buckets.is_empty()
                 });
             }
-            // These are free texts, which may name any bucket.
+            // These fields are free-form text, which may name any bucket.
             Response::RingChange(ring) if principal.scoped => {
                 ring.note.clear();
                 ring.staged.clear();
@@ -325,7 +325,7 @@ impl AccessTable {
     }
 }
 
-/// Refuses a revocation of its sender's own credential, unless the sender has accepted that.
+/// Rejects a revocation of the sender's own name or credential, unless `even_own` is set.
 pub(crate) fn check_self_revocation(
     sender: &Principal,
     change: &AccessChange,
@@ -363,7 +363,7 @@ fn patterns(grant: &Grant) -> impl Iterator<Item = &String> {
     grant.read.iter().chain(&grant.write)
 }
 
-/// Users and buckets have names of the same letters and length.
+/// Checks a user or bucket name. Both allow the same characters and length.
 fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=BUCKET_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)

@@ -1,11 +1,10 @@
-//! Tracks the current addresses of members, and which members were forgotten.
+//! Tracks the current addresses of members, and the nodes that an operator has removed.
 //!
-//! The ring defines the members and what they own. The members' addresses may change without
-//! agreement. Each member announces its own address, with a version above every other version it
-//! has heard for itself. All others gossip the address with the highest version. A wrong address
-//! does no harm, because a node that answers there must present the member's certificate.
+//! Unlike the ring, addresses change without consensus. Each member announces its own address, with a version
+//! above any it has seen for itself, and the other nodes spread the address with the highest version. A wrong
+//! address is safe, because the node that responds there must present the member's certificate.
 //!
-//! Not decided here: which messages are sent.
+//! The `members` module sends the messages.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +12,7 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::{MEMBERS_MAX, Member, NodeId};
 
-/// The time when a node was last heard from. It may lie before the start of this process.
+/// The time of the last contact with a node, which may precede the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastSeen {
     recorded_at: Instant,
@@ -32,7 +31,7 @@ impl LastSeen {
         }
     }
 
-    /// Returns how long ago the node was heard from.
+    /// Returns the time since the last contact.
     pub(crate) fn elapsed(self, now: Instant) -> Duration {
         now.since(self.recorded_at).saturating_add(self.age)
     }
@@ -88,8 +87,8 @@ impl AddressBook {
         moved.max(forgotten).unwrap_or(0)
     }
 
-    /// Records a member's address. True if it is new. If two addresses have the same version, the
-    /// comparison of the addresses decides, so that all nodes choose the same one.
+    /// Records a member's address, and returns true if the entry changed. Between equal versions the greater
+    /// address wins, so that all nodes choose the same one.
     pub(crate) fn update(&mut self, node: NodeId, address: &str, version: u64) -> bool {
         let announced = AnnouncedAddress {
             version,
@@ -106,7 +105,6 @@ impl AddressBook {
         }
     }
 
-    /// Removes a member's address from the address book.
     pub(crate) fn remove_address(&mut self, node: NodeId) {
         self.announced.remove(&node);
     }
@@ -220,7 +218,7 @@ mod tests {
         assert!(!addresses.record_removal(forgotten_node(3)));
         assert!(
             addresses.is_forgotten(NODE, 3),
-            "told by one who did not hear"
+            "gossip from a node that missed the removal"
         );
         assert_eq!(addresses.version(NODE), 3);
         assert!(!addresses.is_forgotten(NODE, 4), "it has joined again");

@@ -1,10 +1,10 @@
-//! Decides which nodes are *barred*: no message of theirs is handled, and none is sent to them.
+//! Determines which nodes are *unadmitted*: their messages are ignored, and none are sent to them.
 //!
-//! A certificate proves only a name. So a node that has merely asked to join (an *applicant*) is barred, and
-//! so is a name that the configuration lists as removed. Both are let in while an admin has staged their
-//! join. A node that has left the ring in order is not barred, because it may still hold records and hints.
+//! A certificate proves only a name. So a node that has merely requested to join (an *applicant*) is
+//! unadmitted, as is one that the configuration lists as removed. Both are admitted while their join is
+//! staged. A node that left the ring gracefully stays admitted, because it may still hold records and hints.
 //!
-//! Not decided here: which certificates are revoked. Only the server sees certificates.
+//! Certificate revocation is checked by the server, which alone sees certificates.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,23 +16,23 @@ use crate::{
     effect::{api::Output, outbox::Outbox},
 };
 
-/// An applicant counts as down after this long without a request to join. It asks every ten seconds, but
-/// some of the members that it asks may be down.
+/// A node that awaits admission counts as down after this long without a join request. It sends one every ten
+/// seconds, but some of the recipients may be down.
 pub(super) const APPLICANT_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl Cluster {
-    /// True if `node` may do nothing but ask to join. That can be this node itself.
+    /// True if only join requests are accepted from `node`, which may be this node itself.
     pub(crate) fn is_unadmitted(&self, node: NodeId) -> bool {
         self.unadmitted.contains(&node)
     }
 
-    /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
+    /// True if a node outside the ring has recently sent a join request. Gossip does not probe such nodes.
     pub(crate) fn recently_asked_to_join(&self, node: NodeId) -> bool {
         let pending = self.pending_members.get(&node);
         pending.is_some_and(|pending| pending.last_seen.elapsed(self.now.mono) < APPLICANT_TIMEOUT)
     }
 
-    /// Refuses a request if this node is barred. The error makes the libraries use another node.
+    /// Rejects a request if this node is unadmitted. The error makes client libraries try another node.
     pub(crate) fn check_admitted(&self) -> Result<(), ErrorBody> {
         if !self.is_unadmitted(self.me) {
             return Ok(());
@@ -47,13 +47,13 @@ impl Cluster {
             )))
     }
 
-    /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.
+    /// Admits the nodes whose join is staged, and revokes admission if a staged join was withdrawn.
     pub(crate) fn record_staged_joins(&mut self, out: &mut Outbox, staged: &StagedChanges) {
         self.staged_joins = staged.joining().collect();
         self.update_unadmitted(out);
     }
 
-    /// Works out anew who is barred, and ends or begins the contact with each node for which that changes.
+    /// Recomputes the unadmitted nodes, and connects to or disconnects from each node whose status changed.
     pub(super) fn update_unadmitted(&mut self, out: &mut Outbox) {
         let mut unadmitted: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
         for (&node, pending) in &self.pending_members {
@@ -67,7 +67,7 @@ impl Cluster {
                 self.gossip.remove(node);
             }
         }
-        // Gossip does not watch a dead member of the old ring, which would count as up once it is let in.
+        // Resume probing a dead member of the old ring. Otherwise it would always count as up once admitted.
         for &node in &self.staged_joins {
             if self.config.member(node).is_some() {
                 self.gossip.add(self.now.mono, node);
@@ -90,7 +90,7 @@ impl Cluster {
         self.unadmitted = unadmitted;
     }
 
-    /// True if `output` would reach a barred node.
+    /// True if `output` is a message or connection to an unadmitted node.
     pub(crate) fn targets_unadmitted_node(&self, output: &Output) -> bool {
         match output {
             Output::Send { to, .. } => self.is_unadmitted(*to),

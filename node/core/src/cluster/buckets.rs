@@ -3,17 +3,16 @@
 //! The catalogue maps names to definitions. It is part of the cluster configuration, so the members
 //! agree on each change, and a node learns of it by adopting that configuration.
 //!
-//! A dropped bucket leaves nothing in the catalogue. Bucket ids only rise: an id consists of the
-//! number of the node that created the bucket, and a counter. The catalogue keeps the last counter
-//! of each node. So an id up to that counter that is missing from the catalogue belongs to a
-//! dropped bucket, and a higher id to a bucket that this node has not heard of yet. A member that
-//! was away, however long, can therefore tell which data it must delete.
+//! A dropped bucket leaves no entry in the catalogue. Instead, a bucket id consists of the creating node's
+//! number and an increasing counter, and the catalogue stores each node's last counter. A missing id up to
+//! that counter belongs to a dropped bucket, and a higher id to a bucket that this node does not know yet. So
+//! a member can determine which data to delete, however long it was offline.
 //!
-//! The counters begin at a random number, the cluster's *incarnation*. So no other cluster has the same ids,
-//! not even one that is founded again with the same certificates. Contexts, tags and cursors rely on that.
+//! The counters start at a random number, the cluster's *incarnation*. So no other cluster has the same ids,
+//! even one bootstrapped with the same certificates. Contexts, tags and cursors rely on that.
 //!
-//! Not decided here: when a change is proposed (`agreement::buckets`), and which nodes must have
-//! the change before the client gets its reply (`agreement::config_change`).
+//! `agreement::buckets` proposes changes, and `agreement::config_change` determines which nodes must adopt a
+//! change before the client gets its reply.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,7 +53,7 @@ pub const BUCKETS_MAX: usize = 1_024;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
 
-/// How many replicas a bucket has unless its creator gives another number.
+/// The default replication factor (N) of a bucket.
 pub const DEFAULT_REPLICAS: u8 = 3;
 
 const FORMAT_VERSION: u16 = 1;
@@ -63,8 +62,8 @@ const DEFAULT_ID: u64 = CREATORS_MAX << ID_COUNTER_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
 const ID_COUNTER_BITS: u32 = 40;
-/// A bucket id includes a number for the node that created the bucket. There are only this many such numbers,
-/// to keep the catalogue small. Nodes may share one, because buckets are created one at a time.
+/// The number of distinct creator (node) numbers in bucket ids, limited to keep the catalogue small. Nodes
+/// may share a number, because buckets are created one at a time.
 const CREATORS_MAX: u64 = 256;
 
 /// The definition of a bucket.
@@ -100,16 +99,16 @@ impl Bucket {
     }
 }
 
-/// What clients do not see of a bucket's loads.
+/// The internal bulk load state of a bucket, which is not exposed to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct BulkLoadState {
-    /// The id of each hidden contents, and the ids of its indexes by name.
+    /// Maps the id of each hidden generation to the ids of its indexes, by index name.
     #[serde(rename = "contents")]
     generations: BTreeMap<u64, BTreeMap<String, u64>>,
-    /// The epoch that has stopped writes, while its confirmation can still be recorded.
+    /// The epoch in which client writes were disabled. Cleared once that can no longer be confirmed.
     #[serde(rename = "stopped_in")]
     writes_stopped_in: Option<RingEpoch>,
-    /// The ticket of the load whose swap has brought the served contents.
+    /// The ticket of the bulk load that swapped in the served generation. Makes a repeated swap a no-op.
     swapped_by: Option<u64>,
 }
 
@@ -182,19 +181,19 @@ pub struct Catalogue {
     entries: BTreeMap<String, CatalogueEntry>,
     /// Maps the number of each node that has created buckets to the counter in the last id that it assigned.
     id_counters: BTreeMap<u64, u64>,
-    /// Tells this cluster from all others. The first change of a bucket chooses it.
+    /// A random number that identifies this cluster, chosen at the first bucket change.
     incarnation: Option<u64>,
     history: VersionHistory,
-    /// The buckets and their hidden contents by id. Derived from `entries`.
+    /// The buckets and their hidden generations by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
-    /// Summaries of `entries`, so that timers need not visit all buckets.
+    /// This field and the next are derived from `entries`, so that timers need not iterate over all buckets.
     placements: BTreeSet<Placement>,
     needs_timestamps: bool,
-    /// While a ring change has switched its reads but not ended: the buckets as they are in the old ring.
+    /// The buckets' settings in the old ring. Populated only in the `Switched` phase of a ring change.
     in_old_ring: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
 
-/// The error for an encoded catalogue that is damaged, or has a format unknown to this release.
+/// The error for an encoded catalogue that is corrupt, or has a format unknown to this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the bucket catalogue or the access table is corrupt, or has an unsupported format")]
 pub struct BadCatalogue;
@@ -232,7 +231,7 @@ fn set_replica_count(info: &mut BucketInfo, n: u8) {
     info.w = info.n / 2 + 1;
 }
 
-/// Gives a bucket the rule that `placement` has in `ring`, and fits its n and its quorums to that.
+/// Applies the ring's rule for `placement` to a bucket, and scales its N and quorums to match.
 fn apply_placement(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     let Some(rule) = ring.rules().get(&placement) else {
         return;
@@ -261,9 +260,8 @@ impl Catalogue {
         Self::from_entries(vec![entry], BTreeMap::new())
     }
 
-    /// Decodes the catalogue of a cluster configuration. If no bucket was ever changed, returns the
-    /// catalogue of a new cluster for `replicas_limit`. Each bucket has the counts of the ring that serves
-    /// reads.
+    /// Decodes the catalogue of a cluster configuration, taking replica counts from the ring that serves
+    /// reads. If no bucket was ever changed, returns the initial catalogue for `replicas_limit`.
     pub fn of_config(config: &ClusterConfig, replicas_limit: u8) -> Result<Self, BadCatalogue> {
         let ring = config.read_ring();
         if !config.buckets.is_empty() {
@@ -275,7 +273,7 @@ impl Catalogue {
             catalogue.set_placements(&ring, &catalogue.placements_by_name());
             return Ok(catalogue);
         }
-        // A commit that brings the first rule also stores the catalogue. So this rule is the founding ring's.
+        // Committing the first placement rule stores a catalogue, so any rule here is the initial ring's.
         let mut catalogue = Self::initial(replicas_limit);
         let everywhere = ring
             .placement(DEFAULT_PLACEMENT)
@@ -294,7 +292,7 @@ impl Catalogue {
         BucketPlacements(placements.collect())
     }
 
-    /// Gives buckets these placements, with the rules that they have in `ring`.
+    /// Assigns these placements to their buckets, using the rules in `ring`.
     pub fn set_placements(&mut self, ring: &Ring, placements: &BucketPlacements) {
         for (name, placement) in placements
             .0
@@ -313,7 +311,7 @@ impl Catalogue {
         self.by_id.get(&id).map(|info| &**info)
     }
 
-    /// Returns a bucket's quorums in the old ring, while a ring change has switched its reads but not ended.
+    /// Returns a bucket's quorums in the old ring, during the `Switched` phase of a ring change.
     pub(crate) fn old_quorums(&self, id: BucketId) -> Option<QuorumSettings> {
         self.in_old_ring
             .get(&id)
@@ -350,7 +348,7 @@ impl Catalogue {
             .any(|info| mode::of(info).uses_timestamps);
     }
 
-    /// Returns the bucket of that name, or the contents that `NAME@ID` names.
+    /// Returns the bucket of that name, or one of its generations if the name has the form `NAME@ID`.
     ///
     /// # Errors
     ///
@@ -360,7 +358,7 @@ impl Catalogue {
             .unwrap_or_else(|| self.find_served(name))
     }
 
-    /// Returns the bucket of that name, which must not be the name of contents.
+    /// Returns the served generation of a bucket. Does not accept names of the form `NAME@ID`.
     pub(crate) fn find_served(&self, name: &str) -> Result<Bucket, ErrorBody> {
         let entry = self.entry(name)?;
         Ok(Bucket {
@@ -393,7 +391,7 @@ impl Catalogue {
         self.by_id.keys().copied()
     }
 
-    /// Returns the buckets of counters.
+    /// Returns the ids of the buckets in counter mode.
     pub(crate) fn counter_buckets(&self) -> impl Iterator<Item = BucketId> {
         let is_counter = |id: &BucketId| {
             self.info(*id)
@@ -422,7 +420,7 @@ impl Catalogue {
         self.by_id.get(&id).map(|info| info.name.as_str())
     }
 
-    /// Returns the bucket with this id, if the owners of its keys vote on each change.
+    /// Returns the bucket with this id, if it is strongly consistent (uses Paxos).
     #[must_use]
     pub fn consensus_bucket(&self, id: BucketId) -> Option<Bucket> {
         let info = self.by_id.get(&id)?.clone();
@@ -476,8 +474,8 @@ impl Catalogue {
         entries.map(|entry| (*entry.info).clone()).collect()
     }
 
-    /// Creates a bucket. Without an n or a placement, it lies where the default bucket does, if that has a
-    /// placement.
+    /// Creates a bucket. If `options` has neither `n` nor a placement, the bucket inherits the default
+    /// bucket's named placement, if any.
     ///
     /// # Errors
     ///
@@ -525,7 +523,7 @@ impl Catalogue {
         Ok(info)
     }
 
-    /// Fails if there is no room for another bucket. Hidden contents count as buckets.
+    /// Fails if the cluster already has `BUCKETS_MAX` buckets, counting hidden generations.
     fn check_bucket_limit(&self) -> Result<(), ErrorBody> {
         if self.by_id.len() >= BUCKETS_MAX {
             let message = format!("a cluster can have at most {BUCKETS_MAX} buckets");
@@ -534,7 +532,7 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Returns the placement of a new bucket. `None` if it has only an n.
+    /// Returns the named placement of a new bucket, or `None` if it has a plain replication factor.
     fn initial_placement(
         &self,
         options: &BucketOptions,
@@ -567,7 +565,7 @@ impl Catalogue {
         name.map(find).transpose()
     }
 
-    /// Returns an id that no bucket and no index has had.
+    /// Allocates a unique id for a bucket or an index.
     fn new_id(&mut self, author: NodeId) -> u64 {
         let creator = author.get() % CREATORS_MAX;
         let first = self.incarnation();
@@ -626,7 +624,7 @@ impl Catalogue {
         buckets.map(|(id, info)| (*id, Arc::clone(info))).collect()
     }
 
-    /// Returns the buckets that have a feed, each with how long its log is kept, in milliseconds.
+    /// Returns the buckets that have a feed, each with its log retention in milliseconds.
     pub(crate) fn feed_retentions(&self) -> BTreeMap<BucketId, u64> {
         let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
         feeds
@@ -734,7 +732,7 @@ impl Catalogue {
     ///
     /// # Errors
     ///
-    /// If the bytes are damaged, have too many entries, or another format.
+    /// If the bytes are corrupt, have too many entries, or use an unknown format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
         let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| BadCatalogue)?;
         let many =

@@ -1,18 +1,18 @@
-//! Detects that a cluster has been founded twice.
+//! Detects that a cluster has been bootstrapped twice.
 //!
-//! A founder that has lost all its files cannot tell that this is not its first start, so it founds a second
-//! cluster with the same id. A configuration counts the data directories that have been retired. While that
-//! count is zero, no member has ever left or changed its directory, so a configuration that says otherwise
-//! is none of its predecessors.
+//! An initial member that has lost all its files behaves as on its first start, and bootstraps a second
+//! cluster with the same id. To detect this, a configuration counts the retired data directories. While the
+//! count is zero, no member has ever left or changed its directory, so a configuration that implies such a
+//! change must belong to another cluster.
 //!
-//! Not decided here: how a node leaves the second cluster. The server does that while the node is stopped.
+//! The server takes a node out of the second cluster, while the node is stopped.
 
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Voter};
 
-/// Who says that this node's cluster is a second one, which determines how far that can be trusted.
+/// The kind of node that reports an earlier cluster, which determines how far the report is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EarlierClusterWitness {
-    /// Another founder, which has never taken part in this cluster.
+    /// Another initial member, which has never participated in this cluster.
     InitialMember,
     /// A node outside the ring.
     Outsider,
@@ -40,7 +40,7 @@ pub fn witness_of_earlier_cluster(
         .then_some(EarlierClusterWitness::InitialMember)
 }
 
-/// True if `newer` cannot be a successor of `ours`, because it has never named this node's data directory.
+/// True if `newer` cannot descend from `ours`, because it never registered this node's data directory.
 pub(crate) fn is_of_second_cluster(
     ours: &ClusterConfig,
     newer: &ClusterConfig,
@@ -71,7 +71,7 @@ mod tests {
         }
     }
 
-    /// Returns a new cluster that has named the directories of some founders.
+    /// Returns a new cluster's configuration, with the data directories of the `named` members registered.
     fn bootstrapped(initial_members: usize, named: &[usize]) -> ClusterConfig {
         let named: Vec<_> = named.iter().copied().map(voter).collect();
         shared(initial_members)
@@ -96,7 +96,7 @@ mod tests {
             ("rolled back", &one, 2, own, Some(Outsider)),
             ("two replaced", &two, 3, LOST_DIRECTORY, Some(InitialMember)),
             ("all replaced", &all, 4, LOST_DIRECTORY, Some(Outsider)),
-            ("late founder", &two, 3, NodeUuid::ANY, None),
+            ("late initial member", &two, 3, NodeUuid::ANY, None),
             ("missed a join", &all, 4, own, None),
             ("wiped", &bootstrapped(3, &[]), 2, LOST_DIRECTORY, None),
             ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),

@@ -10,12 +10,12 @@ use quorate_wire::{ConditionKind, NodeCondition};
 
 use super::{Cluster, admission::APPLICANT_TIMEOUT, is_ring_member};
 
-/// How long the status shows a member's report that its store cannot be opened. The member repeats it sooner.
+/// How long the status shows a member's report that its store cannot be opened, unless it is repeated.
 const UNOPENABLE_REPORT_TTL: Duration = Duration::from_secs(15);
 const MESSAGE_CHARS_MAX: usize = 2_000;
 
 impl Cluster {
-    /// Records a member's report that its store cannot be opened. It responds to no status request.
+    /// Records that a member's store cannot be opened. Such a member cannot respond to status requests.
     pub(crate) fn record_unopenable(&mut self, node: NodeId, message: &str) {
         let printable = message.chars().filter(|char| !char.is_control());
         let reports = &mut self.health.unopenable_stores;
@@ -33,14 +33,14 @@ impl Cluster {
             .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
     }
 
-    /// Returns all conditions of this node.
+    /// Returns all health conditions of this node.
     pub(crate) fn conditions(&self) -> Vec<NodeCondition> {
         let mut all = self.health.host_conditions.clone();
         all.extend(self.membership_condition(self.me));
         all
     }
 
-    /// Returns the condition that a running node has because it is outside the ring.
+    /// Returns the health condition of a running node that has left the ring, was removed, or is unadmitted.
     pub(crate) fn membership_condition(&self, node: NodeId) -> Option<NodeCondition> {
         let is_unadmitted = self.is_unadmitted(node);
         if !is_unadmitted && !self.has_departed(node) {
@@ -77,7 +77,7 @@ impl Cluster {
             && pending.map_or_else(was_member, |pending| pending.has_left)
     }
 
-    /// Returns a node's *obstacle*: its worst condition among those that can stall a ring change.
+    /// Returns a node's most severe health condition that can stall a ring change.
     pub(crate) fn blocking_condition(&self, node: NodeId) -> Option<ConditionKind> {
         if node != self.me {
             return self
@@ -93,7 +93,7 @@ impl Cluster {
             .map(|condition| condition.kind)
     }
 
-    /// Records the obstacle in a peer's progress report.
+    /// Records the condition that blocks ring changes on a peer, from its progress report.
     pub(crate) fn set_blocking_condition(&mut self, node: NodeId, blocker: Option<ConditionKind>) {
         match blocker.filter(|_| self.is_known_node(node)) {
             Some(kind) => self.health.peer_blockers.insert(node, kind),
@@ -112,15 +112,15 @@ impl Cluster {
         names.join(", ")
     }
 
-    /// Records that `node` has asked to join, if the last ring change removed it as dead. After another
-    /// change, such a node becomes an applicant instead.
+    /// Records a join request from `node`, if the last ring change removed it as dead. After the next ring
+    /// change, such a node is tracked as a pending member instead.
     pub(super) fn record_removed_node_seen(&mut self, node: NodeId) {
         let last_seen = &mut self.health.removed_last_seen;
         last_seen.insert(node, self.now.mono);
         last_seen.retain(|node, _| self.config.dead.contains(node));
     }
 
-    /// Returns the names of the dead members that have asked this node to join within the last minute.
+    /// Returns the names of the members removed as dead that sent a join request within the last minute.
     pub(crate) fn removed_but_running(&self) -> Vec<String> {
         let last_seen = self.health.removed_last_seen.iter();
         let recent = last_seen.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_TIMEOUT);

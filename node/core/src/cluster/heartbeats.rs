@@ -1,24 +1,24 @@
-//! Decides which peers this node can reach now. Requests are routed to those peers.
+//! Tracks which peers are reachable from this node. Requests are routed to those peers.
 //!
-//! Gossip says whether a node is alive, and asks third nodes to find out. In a partial network partition, a
-//! peer is alive and still of no use to this node. So a node sends a heartbeat once a second, and repeats it
-//! until the peer answers. Only an answer counts, because a link may fail in one direction only. A peer that
-//! gets heartbeats is out of reach at most 2.25 s after its last answer.
+//! Gossip detects whether a node is alive, partly through indirect probes. In a partial network partition, a
+//! peer can be alive but unreachable from this node. So a node sends a heartbeat once a second, and resends
+//! it until the peer responds. Only responses count, because a link may fail in one direction. A peer that
+//! gets heartbeats is marked unreachable at most 2.25 s after its last response.
 //!
-//! This holds for *watched* peers: gossip's neighbours, and the peers of recent requests. So the number of
-//! heartbeats does not grow with the cluster. Any other peer is out of reach while gossip calls it down: if
-//! all nodes checked that, their handshakes would flood a slow peer.
+//! Only *watched* peers get regular heartbeats: gossip neighbours and the targets of recent requests. So the
+//! traffic does not grow with the cluster. Any other peer counts as unreachable while gossip reports it down.
+//! If all nodes verified that, their handshakes would flood a slow peer.
 //!
-//! All peers get one heartbeat after the start, and when clocks were corrected. In a small cluster they also
-//! get one on a sign of a network partition, and are watched while they are alive but out of reach. A large
-//! cluster must not do that: overload looks like a network partition, and each heartbeat needs a handshake.
+//! All peers get one heartbeat after startup and after a clock correction. In a small cluster they also get
+//! one when a network partition is suspected, and are watched while alive but unreachable. A large cluster
+//! must not do that: overload looks like a network partition, and each heartbeat needs a handshake.
 //!
-//! Silence is counted in heartbeats, not in time. So a process that was paused does not take its
-//! own pause for a network failure.
+//! The timeout counts missed heartbeats rather than time, so that a paused process does not mistake its own
+//! pause for a network failure.
 //!
-//! Each answer carries the peer's wall clock, for `hybrid_clock`, so the other peers get one in turn.
-//! Heartbeats and answers also say where their sender serves HTTP and Redis clients, so that every node can
-//! tell them about the others.
+//! Each response carries the peer's wall clock for `hybrid_clock`, so unwatched peers also get heartbeats,
+//! round-robin. Heartbeats and responses also carry their sender's HTTP and Redis addresses, so that every
+//! node can list the other nodes for its clients.
 
 use std::time::Duration;
 
@@ -31,41 +31,41 @@ use crate::{
     message::{ClientAddresses, ClientProtocol, Message, RpcId, TrafficClass},
 };
 
-/// Time between two heartbeats to a peer that answers, or that is out of reach.
+/// Time between regular heartbeats to a peer.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which an unanswered heartbeat is repeated.
+/// Time after which a heartbeat without a response is resent.
 const RESEND_INTERVAL: Duration = Duration::from_millis(125);
-/// A peer is out of reach after this many unanswered heartbeats in a row. If 30 % of all packets
-/// are lost, that happens by chance to one series in a thousand.
+/// A peer is unreachable after this many consecutive missed heartbeats. At 30 % packet loss, the false
+/// positive rate is one in a thousand.
 const MISSED_MAX: u32 = 10;
-/// A heartbeat answer that took more milliseconds than this is not used to estimate the peer's clock.
+/// A heartbeat response that took more milliseconds than this is not used to estimate the peer's clock.
 const CLOCK_SAMPLE_AGE_MAX_MS: u64 = 1_000;
-/// A peer's clock has jumped if two answers differ by more milliseconds than this, which no delay explains.
+/// A peer's clock has jumped if its offset changes by more than this, which network delay cannot explain.
 const CLOCK_JUMP_MS: u64 = 2 * CLOCK_SAMPLE_AGE_MAX_MS;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
 const ROUNDS_AFTER_USE: u8 = 5;
-/// In a large cluster, it gets them for this many intervals after it was found out of reach.
+/// In a large cluster, a peer gets heartbeats for this many intervals after it becomes unreachable.
 const ROUNDS_WHILE_UNREACHABLE: u8 = 60;
-/// After this many intervals, one more peer gets a heartbeat, so that no reading of a clock gets old.
+/// One extra peer gets a heartbeat every this many intervals, to keep all clock samples fresh.
 const ROUNDS_PER_CLOCK_READ: u64 = 5;
-/// One neighbour that is out of reach may be dead. This many suggest a network partition.
+/// The number of unreachable gossip neighbours that suggests a network partition rather than a dead node.
 const PARTITION_NEIGHBOURS: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeats {
-    /// Heartbeats since the peer's last answer.
+    /// Heartbeats sent since the peer's last response.
     missed: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
     extra_sent_at: Option<Instant>,
     /// The peer's boot counter, as last announced. A new value shows that the peer has restarted.
     boot_count: Option<u64>,
-    /// For how many more intervals the peer gets heartbeats, even if it is no neighbour.
+    /// The number of further intervals in which the peer gets heartbeats even if it is not a neighbour.
     rounds_left: u8,
-    /// The peer's wall clock minus the id of the heartbeat that it has answered last, in milliseconds.
+    /// The peer's wall clock minus the heartbeat id (a send time) in its last response, in milliseconds.
     clock_offset: Option<u64>,
-    /// True if the peer is out of reach only because gossip calls it down.
+    /// True if the peer counts as unreachable only because gossip reports it down.
     is_presumed_down: bool,
-    /// True once the peer has got a heartbeat, with this node's addresses.
+    /// True once the peer has been sent a heartbeat, which carries this node's client addresses.
     knows_our_addresses: bool,
     /// True if the peer gets one heartbeat in the next interval.
     is_due: bool,
@@ -80,7 +80,7 @@ impl PeerHeartbeats {
         self.missed > 0 && !self.is_unreachable()
     }
 
-    /// Returns whether the peer is watched in this interval.
+    /// Starts a heartbeat interval. Returns whether the peer gets a regular heartbeat in it.
     fn begin_round(
         &mut self,
         out: &mut Outbox,
@@ -95,7 +95,7 @@ impl PeerHeartbeats {
             || (!is_large && (is_up_but_unreachable || self.is_due));
         self.rounds_left = self.rounds_left.saturating_sub(1);
         if is_watched && is_down && !self.is_unreachable() {
-            // Gossip may be wrong. Heartbeats decide until it agrees with them.
+            // Gossip may be wrong that the peer is down, so keep sending heartbeats until both agree.
             self.rounds_left = self.rounds_left.max(1);
         } else if (self.is_presumed_down && !is_down) || (is_up_but_unreachable && !is_watched) {
             self.mark_reachable(out, node);
@@ -115,10 +115,10 @@ impl PeerHeartbeats {
         self.is_presumed_down = false;
     }
 
-    /// Counts a heartbeat that the peer must answer.
+    /// Counts a sent heartbeat as missed until the peer responds.
     fn count_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
         if std::mem::take(&mut self.is_presumed_down) {
-            // From now on, only an answer brings the peer back.
+            // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_MAX;
         } else if self.missed == MISSED_MAX {
             out.event(Event::PeerUnreachable { node });
@@ -126,7 +126,7 @@ impl PeerHeartbeats {
         self.missed = self.missed.saturating_add(1);
     }
 
-    /// Records the wall clock in the answer to the heartbeat `id`. True if that clock has jumped.
+    /// Records the wall clock in the response to heartbeat `id`. True if the peer's clock has jumped.
     fn record_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
@@ -138,22 +138,22 @@ impl PeerHeartbeats {
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
     peers: LiteMap<NodeId, PeerHeartbeats>,
-    /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in an answer
-    /// shows how old the heartbeat is, and answers meant for an earlier process are not taken as recent.
+    /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in a
+    /// response gives the heartbeat's age, and responses to an earlier process do not look recent.
     first_id: u64,
-    /// Counts intervals from a random number on, so that the nodes do not all ask the same peer.
+    /// Counts intervals. Starts at a random value, so that nodes do not all sample the same peer's clock.
     rounds: u64,
     is_isolated: bool,
     next_round: Instant,
     next_timeout: Instant,
-    /// Where this node serves clients now.
+    /// This node's current HTTP and Redis addresses.
     own_addresses: ClientAddresses,
-    /// Where the peers serve clients, according to their latest heartbeat or answer.
+    /// The peers' HTTP and Redis addresses, from their latest heartbeat or response.
     addresses: LiteMap<NodeId, ClientAddresses>,
 }
 
 impl Heartbeats {
-    /// Begins with all peers within reach. `first_id` must differ in every process.
+    /// Starts with all peers reachable. `first_id` must differ in every process.
     pub(crate) const fn new(first_id: u64, now: Instant) -> Self {
         Self {
             peers: LiteMap::new(),
@@ -167,14 +167,14 @@ impl Heartbeats {
         }
     }
 
-    /// False if the peer has stopped answering this node.
+    /// False if the peer has stopped responding to this node.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.peers
             .get(&node)
             .is_none_or(|peer| !peer.is_unreachable())
     }
 
-    /// Sets where this node serves a protocol. The peers learn of a change at once.
+    /// Sets this node's address for a client protocol. A change is sent to the peers immediately.
     pub(crate) fn advertise_address(
         &mut self,
         now: Instant,
@@ -193,15 +193,15 @@ impl Heartbeats {
         self.next_timeout = now;
     }
 
-    /// Gives every peer another heartbeat in the next interval.
+    /// Schedules another heartbeat to every peer in the next interval.
     fn schedule_all_peers(&mut self) {
         for (_, peer) in &mut self.peers {
             peer.is_due |= peer.knows_our_addresses;
         }
     }
 
-    /// Gives each peer a heartbeat now and then. An old reading of its clock runs on with this node's
-    /// monotonic clock, so most readings would drift together, and outvote the neighbours.
+    /// Schedules heartbeats round-robin to refresh the peers' clock samples. Samples are extrapolated with
+    /// the local monotonic clock, so old ones would all share its drift and outvote the fresh ones.
     fn schedule_clock_sample(&mut self, gossip: &Gossip) {
         self.rounds = self.rounds.wrapping_add(1);
         let turn = (self.rounds / ROUNDS_PER_CLOCK_READ).checked_rem(self.peers.len() as u64);
@@ -213,19 +213,19 @@ impl Heartbeats {
         }
     }
 
-    /// Returns where a peer serves Redis clients. `None` if it serves none, or is out of reach.
+    /// Returns a peer's Redis address. `None` if the peer has none or is unreachable.
     pub(crate) fn redis_address_of(&self, node: NodeId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Redis)?;
         self.reaches(node).then_some(address.as_str())
     }
 
-    /// Returns where a peer serves HTTP, even if it is out of reach: a client may still reach it.
+    /// Returns a peer's HTTP address, even if the peer is unreachable: a client may still reach it.
     pub(crate) fn http_address_of(&self, node: NodeId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Http)?;
         Some(address.as_str())
     }
 
-    /// Returns the answer to the heartbeat `id`.
+    /// Returns the response to heartbeat `id`.
     pub(crate) fn response(&self, id: RpcId, wall_ms: u64) -> Message {
         let addresses = self.own_addresses.clone();
         Message::HeartbeatResponse {
@@ -284,7 +284,7 @@ impl Heartbeats {
         }
         let awaits = self.peers.values().any(|peer| peer.is_response_pending());
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
-        // retry. Otherwise a heartbeat that was only just sent would count as unanswered.
+        // retry. Otherwise a heartbeat that was only just sent would count as missed.
         self.next_timeout = if awaits {
             now + RESEND_INTERVAL
         } else {
@@ -308,13 +308,13 @@ impl Heartbeats {
         }
     }
 
-    /// True if this node of a large cluster has lost all its neighbours, and no peer has answered since.
-    /// Gossip needs long to call most members down.
+    /// True if, in a large cluster, all gossip neighbours became unreachable and no peer has responded since.
+    /// Gossip itself would take much longer to mark most members down.
     pub(crate) const fn is_isolated(&self) -> bool {
         self.is_isolated
     }
 
-    /// Adds new peers, forgets former ones, and notes which of them requests have used.
+    /// Adds new peers, removes former ones, and extends the heartbeats to peers that requests have used.
     fn update_peers(&mut self, out: &mut Outbox, peers: &[NodeId], is_large: bool) {
         let new = PeerHeartbeats {
             is_due: !is_large,
@@ -331,7 +331,7 @@ impl Heartbeats {
         }
     }
 
-    /// Marks a peer as within reach if its message shows that this node's messages get through.
+    /// Marks a peer as reachable if its message shows that this node's messages get through.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other messages show only that the peer can send"
@@ -349,7 +349,7 @@ impl Heartbeats {
         {
             self.addresses.insert(from, addresses.clone());
         }
-        // The cluster's time is that of most clocks, so it follows them only if all are read again.
+        // If one clock has jumped, resample all: the cluster time changes only when a majority does.
         if let Message::HeartbeatResponse { id, wall_ms, .. } = message
             && self.is_fresh(*id, now)
             && let Some(peer) = self.peers.get_mut(&from)
@@ -357,7 +357,7 @@ impl Heartbeats {
         {
             self.schedule_all_peers();
         }
-        // Gossip has called many peers down meanwhile, and each must refute that.
+        // After isolation, contact all peers: gossip has marked many down, and each must refute that.
         if matches!(message, Message::HeartbeatResponse { .. })
             && std::mem::take(&mut self.is_isolated)
         {
@@ -369,14 +369,14 @@ impl Heartbeats {
             return;
         };
         let is_reachable = match message {
-            // Answers to requests count too: a busy link may drop heartbeat datagrams while its
-            // streams still work.
+            // Responses to requests count too: a busy link may drop heartbeat datagrams while its streams
+            // still work.
             Message::HeartbeatResponse { .. }
             | Message::Fetched { .. }
             | Message::Replicated { .. }
             | Message::Forwarded { .. } => true,
-            // A restarted peer counts as within reach again. It may report that it is ready before
-            // it has answered its first heartbeat.
+            // A restarted peer counts as reachable again, because it may report that it is ready before it
+            // has responded to a heartbeat.
             Message::Announce {
                 announcement: who, ..
             } => peer.boot_count.replace(who.boot) != Some(who.boot) && peer.is_unreachable(),
@@ -388,8 +388,8 @@ impl Heartbeats {
             }
             peer.mark_reachable(out, from);
         }
-        // A message from an unreachable peer shows that the link may work again. And in a large cluster, the
-        // first heartbeat uses the links that an announcement has opened.
+        // Probe an unreachable peer that sends a message, because the link may work again. In a large
+        // cluster, also send the first heartbeat now, over the connection that an announcement opened.
         let needs_extra = if peer.is_unreachable() {
             peer.extra_sent_at
                 .is_none_or(|at| at + RESEND_INTERVAL <= now)
@@ -417,7 +417,6 @@ impl Heartbeats {
         RpcId(self.first_id.wrapping_add(now.as_nanos() / 1_000_000))
     }
 
-    /// Marks a peer as out of reach.
     #[cfg(test)]
     pub(crate) fn mark_unreachable(&mut self, node: NodeId) {
         self.peers.entry(node).or_default().missed = MISSED_MAX + 1;

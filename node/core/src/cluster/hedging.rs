@@ -1,10 +1,9 @@
 //! Limits how many reads may be hedged.
 //!
-//! If a replica takes unusually long to answer a read, another replica is asked too, and the first
-//! answer counts. That shortens the latency tail (Dean and Barroso, The Tail at Scale, 2013). But
-//! it adds load, and when all replicas are slow, hedging makes them slower. So each hedge is paid
-//! from a budget, to which each read adds a twentieth of a hedge. Up to 50 unused hedges are saved,
-//! for a replica that suddenly becomes slow.
+//! If a replica is unusually slow to respond to a read, the read is also sent to another replica, and the
+//! first response wins. That reduces tail latency (Dean and Barroso, The Tail at Scale, 2013), but adds load,
+//! which hurts when all replicas are slow. So hedges are limited by a token bucket. Each read adds a
+//! twentieth of a hedge, and up to 50 hedges accumulate for when a replica suddenly slows down.
 
 /// The budget that each read adds, in hundredths of a hedge.
 const DEPOSIT_PER_READ: u32 = 5;
@@ -62,7 +61,7 @@ impl HedgeBudget {
         self.denied
     }
 
-    /// True if there were no more hedges than the reads have paid for.
+    /// True if the number of hedges has not exceeded the total budget earned by reads.
     #[must_use]
     pub fn is_within_budget(&self) -> bool {
         let paid = u64::from(INITIAL_CREDIT) + self.reads * u64::from(DEPOSIT_PER_READ);

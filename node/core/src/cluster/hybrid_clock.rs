@@ -1,23 +1,23 @@
-//! Decides the time used for last-write-wins timestamps (*stamps*) and for the expiry of values.
+//! Determines the cluster time, which is used for last-write-wins timestamps and for the expiry of values.
 //!
 //! A single clock may be hours off, so no node trusts only its own. The time is the median of its
 //! wall clock and the last known wall clocks of its peers, advanced by the monotonic clock. With an
 //! even number of clocks, the lower of the two middle ones counts.
 //!
-//! The median of a few clocks may still be a wrong one. So it counts only when it is *confirmed*: a
-//! majority of all clocks shows at least some time, a majority shows at most some time, and these
-//! two times are close. Every majority includes a correct clock, so the true time is between them
-//! (after Marzullo, 1984). When clocks disagree later, the last confirmed time runs on. A process
-//! that has never had a confirmed time refuses whatever depends on it.
+//! The median of a few clocks may still be wrong, so it is used only when *confirmed*: a majority of all
+//! clocks is at or above a lower bound, a majority is at or below an upper bound, and the bounds are close.
+//! Every majority includes a correct clock, so the true time is between them (after Marzullo, 1984). If
+//! clocks disagree later, the last confirmed time is extrapolated. A process that has never had a confirmed
+//! time rejects requests that depend on it.
 //!
-//! A new stamp is above every stamp that this node has issued or merged. It is also below a durable bound,
-//! and a restarted node continues above that bound, whatever its clock shows. A stamp too far ahead of the
-//! time is not merged, because it would win against every write of the coming hours.
+//! A new timestamp exceeds all that this node has issued or merged. It is also below a durable bound, and a
+//! restarted node continues above that bound, whatever its clock shows. A timestamp too far in the future is
+//! not merged, because it would win against every write of the coming hours.
 //!
-//! Even with correct clocks, last-write-wins loses acknowledged writes. This module only prevents
-//! that one wrong clock makes it lose all writes for hours.
+//! Even with correct clocks, last-write-wins loses acknowledged writes. This module only prevents one wrong
+//! clock from causing the loss of all writes for hours.
 //!
-//! Not decided here: which buckets use stamps, and what happens to a record whose stamp is refused.
+//! Callers decide which buckets use timestamps, and how to handle a record whose timestamp is rejected.
 
 use std::cmp::Ordering;
 
@@ -84,8 +84,8 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
         .with_advice("Try another node, or correct the clocks")
 }
 
-/// Explains to people why this node cannot issue a timestamp. None unless `limit` is an error of
-/// [`HybridClock::next_timestamp`].
+/// Returns a message that explains why this node cannot issue a timestamp. `None` unless `limit` is an error
+/// of [`HybridClock::next_timestamp`].
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the other limits are not about time"
@@ -109,15 +109,15 @@ pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
 pub(crate) struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
     peer_offsets: LiteMap<NodeId, i64>,
-    /// When each of them was read, by this node's monotonic clock, in milliseconds.
+    /// When each peer's clock was last sampled, in milliseconds of this node's monotonic clock.
     sampled_at: LiteMap<NodeId, i64>,
     /// The values of `peer_offsets` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
     /// The other members of the ring.
     members: Vec<NodeId>,
-    /// The other members of this node's site, if it can work alone.
+    /// The other members of this node's site. Empty unless the site can operate alone.
     site_members: Vec<NodeId>,
-    /// The values of `peer_offsets` for these, in ascending order.
+    /// The values of `peer_offsets` for `site_members`, in ascending order.
     site_offsets: Vec<i64>,
     /// How many of `members` have not reported their clock.
     unreported: usize,
@@ -150,8 +150,7 @@ fn replace_sorted(offsets: &mut Vec<i64>, old: Option<i64>, new: i64) {
     offsets.insert(offsets.partition_point(|offset| *offset < new), new);
 }
 
-/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index
-/// `position`.
+/// Returns the offset of rank `position` (from 0) among the peers' sorted `offsets` and this node's own.
 fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
     let own = offset_from_monotonic(now.wall_ms, now);
     match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
@@ -161,8 +160,8 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
     }
 }
 
-/// Returns the median of this node's wall clock and the ascending `offsets` of others, if a majority confirms
-/// it. The `unreported` clocks count against it.
+/// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
+/// `unreported` clocks count as disagreeing.
 fn agreed_offset(offsets: &[i64], unreported: usize, now: Moment) -> Option<i64> {
     let known = offsets.len() + 1;
     let majority = usize::midpoint(known, unreported) + 1;
@@ -190,9 +189,9 @@ impl HybridClock {
 
     /// Records what a peer's clock showed when it sent its message.
     ///
-    /// Network delay can make a clock seem late, but never early. So the highest of similar
-    /// readings is the best, and a lower one lowers the estimate by only a millisecond
-    /// for each second since the last. No clock drifts faster.
+    /// Network delay can make a clock seem behind, but never ahead, so the highest of similar samples is the
+    /// best. A lower sample reduces the estimate by at most 1 ms per second since the previous sample, which
+    /// covers any real clock drift.
     pub(crate) fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
         let read = offset_from_monotonic(wall_ms, now);
         let old = self.peer_offsets.get(&peer).copied();
@@ -233,8 +232,8 @@ impl HybridClock {
         self.rebuild_offsets();
     }
 
-    /// Sets the other members of this node's site. A majority of their clocks is enough while no majority of
-    /// all agrees.
+    /// Sets the other members of this node's site. A majority of the site's clocks confirms the time when no
+    /// cluster-wide majority agrees.
     pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
         self.site_members = members;
         self.rebuild_offsets();
@@ -278,14 +277,14 @@ impl HybridClock {
         Some(wall_ms(offset, now))
     }
 
-    /// True if a majority of the clocks agrees now. Otherwise each node goes on with the time that it has
-    /// confirmed last, and these times may be far apart.
+    /// True if a majority of the clocks currently agrees. Otherwise each node extrapolates its last confirmed
+    /// time, and the nodes' times may be far apart.
     pub(crate) fn is_agreed(&self, now: Moment) -> bool {
         self.majority_offset(now).is_some()
     }
 
-    /// True if, as far as this node can tell, all sites have the same time. If only a majority of its own
-    /// site agrees, the others may have another.
+    /// True if the known clocks also agree across sites. If only a majority of the local site agrees, other
+    /// sites may use a different time.
     pub(crate) fn is_agreed_by_all_sites(&self, now: Moment) -> bool {
         self.is_agreed(now) && agreed_offset(&self.offsets, 0, now).is_some()
     }
@@ -379,7 +378,7 @@ impl HybridClock {
         }
     }
 
-    /// Records the ticket (id) of the store command that reads the saved upper bound on timestamps.
+    /// Records the id of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn begin_bound_read(&mut self, io_id: IoId) {
         self.bound = TimestampBound::Unread(Some(io_id));
     }
@@ -482,7 +481,7 @@ mod tests {
         clock.set_ring_members((2..=6).map(peer).collect());
         clock.set_site_members(vec![peer(2), peer(3)]);
         clock.record_peer_clock(peer(2), START_MS, now);
-        assert!(clock.is_agreed_by_all_sites(now), "the others are unheard");
+        assert!(clock.is_agreed_by_all_sites(now), "the other site has not reported");
         clock.record_peer_clock(peer(3), START_MS, now);
         for far in 4..=6 {
             clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
@@ -662,7 +661,7 @@ mod tests {
         assert_eq!(
             second.next_timestamp(now),
             Err(Limit::StampLease),
-            "all of them may be used"
+            "all timestamps below the bound may have been issued"
         );
         second.extend_timestamp_bound(now, IoId(2)).unwrap();
         assert!(second.on_bound_written(IoId(2), true));
@@ -691,7 +690,7 @@ mod tests {
         assert_eq!(
             clock.rewind_if_ahead(now),
             None,
-            "the others were not heard yet"
+            "the peers have not reported yet"
         );
         clock.record_peer_clock(peer(2), now.wall_ms, now);
         assert_eq!(clock.next_timestamp(now), Err(Limit::ClockSkew));
@@ -729,7 +728,7 @@ mod tests {
             clock.begin_bound_read(IoId(1));
             assert!(clock.on_bound_read(IoId(1), &Ok(stored), now));
             let Some(Write::Put { value, .. }) = clock.extend_timestamp_bound(now, IoId(2)) else {
-                unreachable!("all stamps up to the bound may have been taken")
+                unreachable!("all timestamps up to the bound may have been issued")
             };
             assert!(clock.on_bound_written(IoId(2), true));
             let timestamp = clock.next_timestamp(now).unwrap();
@@ -746,7 +745,7 @@ mod tests {
         clock.extend_timestamp_bound(late, IoId(5)).unwrap();
         assert!(
             clock.on_bound_written(IoId(5), false),
-            "refused by the disk"
+            "rejected by the disk"
         );
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
         clock.extend_timestamp_bound(late, IoId(6)).unwrap();

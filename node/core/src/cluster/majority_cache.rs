@@ -1,5 +1,5 @@
-//! Caches the majorities that a feed needs. Finding them visits every partition, and thousands of idle
-//! consumers ask for a page every few seconds.
+//! Caches the majority quorums that a feed request must read. Computing them iterates over every partition,
+//! and thousands of idle consumers may poll every few seconds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use crate::{
 /// The cache is cleared at this many ranges.
 const RANGES_MAX: usize = 64;
 
-/// The distinct majorities of ranges of partitions, in one configuration.
+/// The distinct majority quorums for each range of partitions, valid for one cluster configuration.
 #[derive(Debug, Default)]
 pub(crate) struct MajorityCache {
     config: Weak<ClusterConfig>,
@@ -25,7 +25,7 @@ pub(crate) struct MajorityCache {
 }
 
 impl MajorityCache {
-    /// Returns the majorities of the partitions from `first` to `last`, which is included.
+    /// Returns the distinct majority quorums of the partitions `first..=last`.
     pub(crate) fn for_partitions(
         &mut self,
         cluster: &Cluster,

@@ -1,13 +1,12 @@
-//! Decides which nodes are known besides the members of the ring, and at which address each member
-//! is.
+//! Tracks the nodes outside the ring, and the address of each member.
 //!
 //! A *pending member* has joined the cluster and is not in the ring. The member that admits a node
 //! announces it to all others. If a message is lost, a later progress report repeats it. A pending
-//! member also asks again to join until it is in the ring. `admission` decides what it may do.
+//! member also repeats its join request until it is in the ring. `admission` determines its rights.
 //!
 //! A node that starts at another address announces it to each peer until that peer has reached it.
-//! A node outside the ring is forgotten when no node has heard from it for long, or when it is down
-//! and an operator removes it. Members of the ring leave only by agreement.
+//! A node outside the ring is forgotten after a long time without contact with any node, or when it is down
+//! and an operator removes it. Members of the ring leave only by consensus.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +43,7 @@ fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
 
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
-    /// after `add_known_members`, which loads the previously announced address from disk.
+    /// after `add_known_members`, which restores the previously announced address from disk.
     pub(crate) fn set_own_address(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.set_own_address(own);
         self.correct_own_address(out);
@@ -54,8 +53,8 @@ impl Cluster {
     /// that an earlier process has stored on disk.
     pub(crate) fn add_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.configured {
-            // The file lists a founder for ever. If one has left the ring and still matters, the stored list
-            // has it. Otherwise garbage collection would wait for it again after each restart.
+            // Skip initial members that have left, although the file still lists them, or tombstone GC would
+            // wait for them after each restart. Any that still matter are in the stored list.
             let id = member.id;
             let has_left =
                 self.initial_ring.member(id).is_some() && self.config.member(id).is_none();
@@ -88,8 +87,8 @@ impl Cluster {
         );
     }
 
-    /// Restores the nodes that an earlier process knew. It is unknown when they were last heard
-    /// from, so they are forgotten soon unless another node has heard from them.
+    /// Restores the stored member list. The time of the last contact with its nodes is unknown, so they
+    /// expire soon unless a peer reports recent contact.
     pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let forget_after_s = self.limits.pending_member_ttl.as_secs();
         for mut record in decode_members(out, members) {
@@ -100,7 +99,7 @@ impl Cluster {
         }
     }
 
-    /// Records a node's request to join, and returns what it needs to start. That gives it no rights.
+    /// Records a join request, and returns the state that the node needs to start. Does not admit the node.
     pub(crate) fn on_join_request(
         &mut self,
         out: &mut Outbox,
@@ -150,7 +149,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Handles a ring member's request to join, perhaps from a new address. Refused if the member
+    /// Handles a ring member's join request, possibly from a new address. Rejects the request if the member
     /// is still up at its old address.
     pub(crate) fn readmit(
         &mut self,
@@ -273,13 +272,13 @@ impl Cluster {
         }
     }
 
-    /// True if gossip has heard from the node and does not consider it down.
+    /// True if gossip has evidence that the node has run, and does not consider it down.
     pub(crate) fn is_seen_alive(&self, node: NodeId) -> bool {
         let row = self.gossip.member(node);
         row.is_some_and(|(row, _)| row.state != MemberState::Down && row.incarnation != 0)
     }
 
-    /// Forgets nodes outside the ring that no node has heard from for `pending_member_ttl`.
+    /// Forgets nodes outside the ring that no node has seen for `pending_member_ttl`.
     pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
         let after = self.limits.pending_member_ttl;
@@ -304,7 +303,7 @@ impl Cluster {
         }
     }
 
-    /// Ends all contact with a node. If it starts again, it notices that nobody calls, and asks to join.
+    /// Disconnects from a node and forgets it. If it restarts, the lack of contact makes it request to join.
     fn disconnect(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove(node);
         self.addresses.mark_peer_notified(node);
@@ -366,7 +365,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Merges the list of nodes that another node knows.
+    /// Merges a peer's encoded member list into this node's.
     pub(crate) fn merge_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let mut changed = false;
         for record in decode_members(out, members) {
@@ -472,8 +471,8 @@ impl Cluster {
         self.connect_to_members(out);
     }
 
-    /// Records as removed the dead members that the configuration no longer lists. A node that has missed
-    /// their removal takes them for nodes that have left, and would make garbage collection wait for them.
+    /// Records the removal of dead members that the configuration no longer lists. Otherwise a peer that
+    /// missed the removal would report them as having left gracefully, and tombstone GC would wait for them.
     fn remove_dead_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let dead = [before.dead.as_slice(), &self.config.dead].concat();
         let mut changed = false;

@@ -10,19 +10,19 @@ use crate::{
     storage::{identity::Identity, ring::StoredRing},
 };
 
-/// Everything that a new node needs.
+/// The settings and stored state from which a node is created.
 #[derive(Debug)]
 pub struct Options {
     /// This node's own id.
     pub me: NodeId,
-    /// The ring with which the cluster was founded. Once a cluster configuration is stored, the
+    /// The ring with which the cluster was bootstrapped. Once a cluster configuration is stored, the
     /// node uses this ring only to derive the default bucket's number of replicas.
     pub initial_ring: Arc<Ring>,
     /// The stored state of the ring.
     pub stored_ring: StoredRing,
     /// Id of the cluster.
     pub cluster_id: u128,
-    /// Name of the cluster, for people.
+    /// Human-readable name of the cluster.
     pub cluster_name: String,
     /// The secret that authenticates clients' causal contexts; the same on every node.
     pub context_key: ContextKey,

@@ -1,4 +1,4 @@
-//! Answers who owns a key, who may stand in for its owners, and which of them a request needs.
+//! Determines a key's owners (primary replicas), its fallbacks, and the quorum that a request needs.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,9 +28,9 @@ pub(crate) struct Zone<'a> {
 /// The sites in which a request must meet its quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SiteScope {
-    /// The node that has taken the request from its client. The site that serves it comes first.
+    /// The node that received the client's request. The site that serves its clients is always included.
     pub(crate) entry_node: NodeId,
-    /// How many sites. A placement may have fewer.
+    /// The number of sites required. If the bucket has fewer, all of them are required.
     pub(crate) count: u8,
 }
 
@@ -75,8 +75,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns those of the key's owners that serve the clients of this node: all of a strong key, and those
-    /// of one site otherwise.
+    /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
+    /// owners in one site.
     pub(crate) fn serving_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
         self.quorum(record_key, Threshold::All).owners().to_vec()
     }
@@ -125,8 +125,8 @@ impl Cluster {
         Quorum::for_site(threshold, &self.ring, partition, bucket, self.site())
     }
 
-    /// Returns the quorum that a write needs. While a ring change moves the key, the quorum spans the old and
-    /// the new ring. Another site may serve the client in each, and its later reads find the write in both.
+    /// Returns the quorum that a write needs. While a ring change moves the key, this is a quorum in both
+    /// rings, so later reads see the write even if a different site serves the client in each ring.
     pub(crate) fn joint_quorum(
         &self,
         record_key: &RecordKey,
@@ -152,8 +152,8 @@ impl Cluster {
         sites().find(|home| 2 * sites().filter(|site| site == home).count() > owners.len())
     }
 
-    /// True if the `usable` owners, and the fallbacks within reach, meet a bucket's read quorum or its write
-    /// quorum in more than half of the partitions.
+    /// True if the `usable` owners and the reachable fallbacks meet a bucket's read quorum or write quorum in
+    /// more than half of the partitions.
     pub(crate) fn has_quorum_for_most_keys(
         &self,
         bucket: &Bucket,
@@ -234,8 +234,8 @@ impl Cluster {
         placement.flat_map(move |placement| ring.site_owners(partition, placement))
     }
 
-    /// Returns the nodes that may keep hints for the key's owners in the sites for which `includes_site` holds,
-    /// in order of preference. Owners in either ring are excluded.
+    /// Returns the key's fallbacks in the sites that satisfy `includes_site`, in order of preference. Owners
+    /// in either ring are excluded.
     fn fallbacks_in(
         &self,
         record_key: &RecordKey,
@@ -267,8 +267,8 @@ impl Cluster {
         self.fallbacks_in(record_key, |site| site == self.site_of(owner))
     }
 
-    /// Returns the key's fallbacks that this node reaches, in the sites of these owners. Reads and writes
-    /// use them in this order, in which each comes from the zone that has the fewest copies so far.
+    /// Returns the key's reachable fallbacks in the sites of `owners`, in the order in which reads and writes
+    /// use them. Zones with fewer copies of the key come first.
     pub(crate) fn reachable_fallbacks(
         &self,
         record_key: &RecordKey,
@@ -337,8 +337,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the buckets whose indexes this node keeps. A site that a bucket has left deletes them, because
-    /// they name keys and terms.
+    /// Returns the indexed buckets that have replicas in this site. A site must delete the indexes of a
+    /// bucket that has moved away, because they contain keys and field values.
     pub(crate) fn locally_indexed_buckets(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
         let mut indexed = self.catalogue.indexed_buckets();
         indexed.retain(|bucket, _| self.is_in_this_site(*bucket));

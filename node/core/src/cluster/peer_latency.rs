@@ -1,15 +1,13 @@
-//! Estimates how long each peer takes to answer.
+//! Estimates the response time of each peer.
 //!
-//! Each replica gets its own timeout from the estimator of TCP (RFC 6298: smoothed round trip time
-//! and deviation). If a replica is silent for longer, another one is tried. Slow peers are asked
-//! last. Since the last ones may never be asked, each occasionally gets a probe whose
-//! answer nobody waits for, so that it is preferred again when it is fast again. Gossip decides
-//! whether a peer is alive.
+//! Each replica's timeout is computed as in TCP (RFC 6298: smoothed round-trip time and deviation). After the
+//! timeout, another replica is tried. Slow peers are tried last and may get no requests at all, so they are
+//! probed in the background to detect when they recover. Failure detection is left to gossip.
 //!
-//! A second estimate is the time within which a peer answers nearly all reads. It moves in steps:
-//! far up after a slow read, slightly down after a fast one. So it settles where a fixed fraction
-//! of reads is slower (Robbins and Monro, 1951). That needs no stored samples, and no exact
-//! duration of slow reads, which is unknown if nobody waited for the answer.
+//! Each peer's *tail latency* (98th percentile) is estimated too. The estimate rises sharply after a slower
+//! read and falls slightly after a faster one, so it converges to the percentile (Robbins and Monro, 1951).
+//! This needs neither stored samples nor the exact duration of slow reads, which is unknown if the operation
+//! did not wait for the response.
 
 use std::time::Duration;
 
@@ -19,11 +17,11 @@ use quorate_ring::NodeId;
 
 use crate::{cluster::hedging::HedgeBudget, message::RpcId, model::limits::Limits};
 
-/// Assumed latency of a peer that has not answered yet.
+/// Assumed latency of a peer that has not responded yet.
 const INITIAL_LATENCY: Duration = Duration::from_millis(50);
-/// A peer's *usual time* is the read latency that only one read in this many exceeds.
+/// One read in this many exceeds a peer's tail latency, which is therefore the 98th percentile.
 const READS_PER_SLOW_READ: u64 = 50;
-/// Each fast read lowers the estimate of a peer's usual read latency by the fraction `1 / STEP`.
+/// Each fast read lowers a peer's estimated tail latency by the fraction `1 / TAIL_DECAY_DIVISOR`.
 const TAIL_DECAY_DIVISOR: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +32,7 @@ struct RoundTrip {
     deviation_us: u64,
 }
 
-/// A request that only measures the latency of a peer: no operation waits for its answer.
+/// A request that only measures the latency of a peer: no operation waits for its response.
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     rpc: RpcId,
@@ -45,11 +43,11 @@ struct Probe {
 #[derive(Debug, Default)]
 pub(crate) struct PeerLatencies {
     latency: LiteMap<NodeId, RoundTrip>,
-    /// For each peer, the time within which it answers nearly all reads, in nanoseconds.
+    /// Each peer's estimated 98th percentile read latency, in nanoseconds.
     tail_ns: LiteMap<NodeId, u64>,
-    /// When each peer was last sent a request whose answer is timed.
+    /// When each peer was last sent a request whose latency is measured.
     last_request_at: LiteMap<NodeId, Instant>,
-    /// When the request was sent whose reply gave each peer's latest sample.
+    /// The send time of the request behind each peer's latest latency sample.
     last_sample_at: LiteMap<NodeId, Instant>,
     probes: LiteMap<NodeId, Probe>,
     /// How many reads may be hedged.
@@ -57,15 +55,15 @@ pub(crate) struct PeerLatencies {
 }
 
 impl PeerLatencies {
-    /// Records the reply to a request. A batch gives one sample: many equal ones would make the deviation
-    /// zero, and the next batch would be sent again if it took only a little longer.
+    /// Records a reply's latency. Requests sent together count as one sample: many equal samples would reduce
+    /// the deviation to zero, and a slightly slower batch would then time out.
     pub(crate) fn record_reply(&mut self, peer: NodeId, sent: Instant, now: Instant) {
         if self.last_sample_at.insert(peer, sent) != Some(sent) {
             self.record_latency(peer, now.since(sent));
         }
     }
 
-    /// Records that a peer answered after `elapsed`.
+    /// Records that a peer responded after `elapsed`.
     pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
         let latency = self.latency.entry(peer).or_insert(RoundTrip {
@@ -77,7 +75,7 @@ impl PeerLatencies {
         latency.smooth_us = (7 * latency.smooth_us + sample) / 8;
     }
 
-    /// Records that a peer is sent a request whose answer will be timed.
+    /// Records that a peer was sent a request whose latency will be measured.
     pub(crate) fn record_request(&mut self, peer: NodeId, now: Instant) {
         self.last_request_at.insert(peer, now);
     }
@@ -92,8 +90,8 @@ impl PeerLatencies {
         peers.iter().copied().find(is_due_for_probe)
     }
 
-    /// Records that a peer is sent a probe, which only measures its latency. If the
-    /// previous one is still unanswered, the time since then counts as silence of the peer.
+    /// Records that a peer was sent a latency probe. A previous probe that is still outstanding counts as a
+    /// timeout.
     pub(crate) fn record_probe(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         self.record_request(peer, now);
         let probe = Probe { rpc, sent: now };
@@ -102,8 +100,8 @@ impl PeerLatencies {
         }
     }
 
-    /// Records a peer's latency if `rpc` answers the request that was sent only to measure it. This
-    /// sample has more weight than others, because the remembered latency may be outdated.
+    /// Records a peer's latency if `rpc` is its outstanding probe. The sample gets extra weight, because the
+    /// current estimate may be outdated.
     pub(crate) fn record_probe_reply(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
         let Some(probe) = self.probes.get(&peer).filter(|probe| probe.rpc == rpc) else {
             return;
@@ -117,7 +115,7 @@ impl PeerLatencies {
         }
     }
 
-    /// Records that a peer has been silent for `elapsed`, which raises its expected latency.
+    /// Records that a peer has not responded for `elapsed`, which raises its expected latency.
     pub(crate) fn record_timeout(&mut self, peer: NodeId, elapsed: Duration) {
         if self.expected_latency(peer) < elapsed {
             self.record_latency(peer, elapsed);
@@ -131,14 +129,14 @@ impl PeerLatencies {
             .map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
     }
 
-    /// Lowers the estimate of a peer's usual read latency slightly, after a read that was faster than that.
+    /// Slightly lowers a peer's estimated tail latency, after a read that was faster than the estimate.
     pub(crate) fn record_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
         let first = || nanos(elapsed).saturating_mul(4);
         let tail = self.tail_ns.entry(peer).or_insert_with(first);
         *tail = clamp_tail_latency(*tail - *tail / TAIL_DECAY_DIVISOR, limits);
     }
 
-    /// Raises the estimate of a peer's usual read latency, after a read that was slower than that.
+    /// Raises a peer's estimated tail latency, after a read that was slower than the estimate.
     pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
         let longer = tail + tail / TAIL_DECAY_DIVISOR * (READS_PER_SLOW_READ - 1);
@@ -146,7 +144,7 @@ impl PeerLatencies {
             .insert(peer, clamp_tail_latency(longer, limits));
     }
 
-    /// Returns the time within which a peer answers nearly all reads.
+    /// Returns a peer's estimated 98th percentile read latency, but at least `hedge_min`.
     pub(crate) fn tail_latency(&self, peer: NodeId, limits: &Limits) -> Duration {
         let tail = self.tail_ns.get(&peer).copied().map(Duration::from_nanos);
         tail.unwrap_or(INITIAL_LATENCY).max(limits.hedge_min)
@@ -242,7 +240,7 @@ mod tests {
         peers.record_probe(slow, RpcId(100), now + PROBE_INTERVAL);
         assert!(
             ms(10) < peers.expected_latency(slow),
-            "silence is an answer too"
+            "a missing response counts as a sample"
         );
     }
 

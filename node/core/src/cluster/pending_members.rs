@@ -1,11 +1,10 @@
-//! Defines how a node joins a running cluster: how the node describes itself, and the welcome
-//! message that it receives.
+//! The data exchanged when a node joins a running cluster.
 //!
-//! The pending member asks any member. The welcome contains everything that a node must know before
-//! it can take part: the ring the cluster was founded with, the current cluster configuration, the
-//! buckets, and the other pending members. The node owns nothing until a new ring contains it.
+//! The node may send its join request to any member. The response contains the state that it needs to
+//! participate: the initial ring, the current cluster configuration, the buckets, and the other pending
+//! members. The node owns no data until a new ring contains it.
 //!
-//! Not decided here: who may join (the certificate decides), and how messages are sent.
+//! The server checks the node's certificate and transports the messages.
 
 use bytes::Bytes;
 use quorate_ring::{MAIN_SITE, Member, MemberError};
@@ -20,7 +19,7 @@ use super::addresses::LastSeen;
 pub(crate) struct PendingMember {
     pub(crate) member: Member,
     pub(crate) version: u64,
-    /// When any node last heard from this member.
+    /// When any node last had contact with this member.
     pub(crate) last_seen: LastSeen,
     /// True if the member has left the ring, and has not asked to return since.
     pub(crate) has_left: bool,
@@ -59,8 +58,8 @@ impl PendingMember {
     }
 }
 
-/// What nodes store and tell each other about a node, beyond what the ring says: that it waits to enter the
-/// ring, has a new address, or was removed.
+/// Membership information that nodes store and exchange in addition to the ring: that a node is waiting to
+/// enter the ring, has a new address, or was removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
     /// The name in the node's certificate.
@@ -78,11 +77,11 @@ pub struct MemberRecord {
     /// The record with the highest version counts.
     #[serde(default)]
     pub version: u64,
-    /// Seconds since any node last heard from this member.
+    /// Seconds since any node last had contact with this member.
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "away_s")]
     pub last_seen_ago_s: u64,
-    /// True if an operator made the cluster forget the node, `away_s` seconds ago.
+    /// True if an operator removed the node. `last_seen_ago_s` is then the age of the removal.
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "gone")]
     pub is_forgotten: bool,
@@ -138,9 +137,9 @@ impl From<&Member> for MemberRecord {
 /// The state of the cluster that a joining node receives from the member that admits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResponse {
-    /// Name of the cluster, for people.
+    /// Human-readable name of the cluster.
     pub cluster_name: String,
-    /// The ring with which the cluster was founded, encoded by `Ring::to_bytes`.
+    /// The ring with which the cluster was bootstrapped, encoded by `Ring::to_bytes`.
     pub ring: Bytes,
     /// The current cluster configuration, encoded by `ClusterConfig::to_bytes`.
     pub config: Bytes,

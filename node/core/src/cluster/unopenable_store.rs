@@ -4,8 +4,8 @@
 //! confirm that its own copy is complete. The configuration cannot show that: a node that has just lost its
 //! data is suspended only later, and never during a ring change.
 //!
-//! Two nodes cannot rely on each other, because a node confirms nothing from the moment its store fails
-//! until it has been rebuilt.
+//! Two failed nodes cannot each rely on the other's copy, because a node gives no confirmation between the
+//! failure of its store and the end of its rebuild.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,10 @@ use super::{
     pending_members::{JoinResponse, ReplicaReport},
 };
 
-/// Why a store must stay in place. Nodes are given by their names.
+/// Why an unopenable store cannot safely be replaced by a rebuild. Nodes are identified by name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RebuildBlocker {
-    /// Not even the configuration is known.
+    /// No member has responded with a readable configuration.
     #[error("no other member has responded; start the other members")]
     NoResponse,
     /// The owners of ranges are changing.
@@ -60,7 +60,7 @@ pub enum RebuildBlocker {
 ///
 /// # Errors
 ///
-/// One obstacle. Those that waiting cannot remove have precedence.
+/// The first [`RebuildBlocker`] found. Permanent blockers take precedence over transient ones.
 pub fn check_rebuild(
     me: NodeId,
     responses: &BTreeMap<NodeId, JoinResponse>,

@@ -1,8 +1,8 @@
-//! Keeps the versions of strong keys rising where their history may be lost: they are fencing tokens.
+//! Keeps the versions of strong keys increasing even after data loss, because they serve as fencing tokens.
 //!
-//! Nobody knows the last version of a lost key, but there is a bound. A version rises by one with each write,
-//! and no key is written once per microsecond. After a tombstone is collected, it jumps to the GC epoch,
-//! which grows by 2^32 with each ring epoch. So every version in the cluster is below the *ceiling*:
+//! The last version of a lost key is unknown, but bounded. Each write adds one, and no key is written once
+//! per microsecond. After a tombstone is purged, the version jumps to the GC epoch, which grows by 2^32 with
+//! each ring epoch. So every version in the cluster is below the *ceiling*:
 //!
 //! ```text
 //! time in microseconds + 2^32 * next epoch + offset
@@ -11,7 +11,7 @@
 //! Where history may be lost, a bucket's *floor* is raised to the ceiling, and later writes get versions
 //! above the floor. The epoch alone covers 2^31 writes of a key, so a wrong clock does no harm below that.
 //!
-//! Not decided here: which configurations raise the floors (`agreement::version_floors`).
+//! `agreement::version_floors` determines which configuration changes raise the floors.
 
 use std::collections::BTreeSet;
 
@@ -20,25 +20,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::versions::strong::apply::BucketVersionFloor;
 
-/// The highest floor that a client or a clock can cause. That leaves a million epochs until 2^53, above which
-/// the numbers of JavaScript are not exact.
+/// The highest version floor that a client or a clock can cause. It leaves a million epochs before 2^53,
+/// above which JavaScript numbers are inexact.
 pub(super) const FLOOR_MAX: u64 = 1 << 52;
 /// How many names of dropped strong buckets the cluster remembers.
 pub(super) const DROPPED_NAMES_MAX: usize = 256;
 
-/// What bounds all versions that the cluster has given out. The members agree on it with the buckets.
+/// The state that bounds all strong key versions issued so far. Stored in the bucket catalogue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VersionHistory {
-    /// The latest time of a change of the buckets, in Unix microseconds. It never falls.
+    /// The time of the latest bucket change, in Unix microseconds. Never decreases.
     time_us: u64,
-    /// The first GC epoch of that change's epoch.
+    /// The first GC epoch within the ring epoch of the latest bucket change.
     gc_epoch: u64,
-    /// What restores have added to the ceiling.
+    /// The amount by which restores from backups have raised the version ceiling.
     offset: u64,
     /// The names of dropped strong buckets.
     #[serde(rename = "dropped")]
     dropped_names: BTreeSet<String>,
-    /// True if `dropped` may lack names.
+    /// True if `dropped_names` may be incomplete.
     #[serde(rename = "has_forgotten")]
     has_forgotten_names: bool,
     /// The first epoch that the last forced change has skipped; zero if there was none.
@@ -47,7 +47,7 @@ pub(super) struct VersionHistory {
 }
 
 impl VersionHistory {
-    /// Moves on to a change that is proposed for `epoch`.
+    /// Advances to the epoch and the time (Unix milliseconds) of a proposed change.
     pub(super) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
         let micros = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
         self.time_us = self.time_us.max(micros);
@@ -97,7 +97,7 @@ impl VersionHistory {
         self.has_forgotten_names = true;
     }
 
-    /// True if an earlier bucket of this name may have given out versions.
+    /// True if a strong bucket of this name may have existed before, and so may have issued versions.
     pub(super) fn may_have_used_name(&self, name: &str) -> bool {
         self.has_forgotten_names || self.dropped_names.contains(name)
     }

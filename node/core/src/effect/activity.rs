@@ -1,10 +1,10 @@
-//! Follows the requests of clients through this node, for `top`, `slow_log` and traces.
+//! Tracks client requests through this node, for `top`, `slow_log` and traces.
 //!
-//! Each open request has a [`Timeline`]: which replica or disk was asked when, and when it answered. The
-//! protocols know nothing of that. An operation that starts while a request is *current* works for that
-//! request, and the id of each call names its operation. So the outbox sees whose call a message is.
+//! Each open request has a [`Timeline`] of its calls to replicas and to the disk. The protocols need no
+//! instrumentation: an operation is attributed to the request that is *current* when it starts, and each
+//! call's id contains its operation. The outbox can therefore attribute each message to a request.
 //!
-//! No decision depends on what is kept here, and it takes none of the node's random numbers.
+//! Tracking never affects the node's behaviour, and does not use the node's random number generator.
 
 pub(crate) mod slow_log;
 #[cfg(test)]
@@ -32,15 +32,15 @@ use crate::{
     replica::OpHandle,
 };
 
-/// The most open timelines. Further requests are only counted.
+/// Maximum number of open timelines. Further requests are only counted.
 const TIMELINES_MAX: usize = 16_384;
-/// The most operations of one request whose calls are recorded. A query starts one for each record.
+/// Maximum number of operations of one request whose calls are recorded. A query starts one for each record.
 const OPERATIONS_MAX: usize = 256;
-/// The most requests that get the calls of one operation. The writes of a strong key share a proposer.
+/// Maximum requests that one operation is attributed to. All writes of a strong key share one proposer.
 const REQUESTS_PER_OP_MAX: usize = 64;
-/// The most timelines of traced requests that wait for the server. Further ones are dropped.
+/// Maximum finished traces queued for export by the server. Further traces are dropped.
 const FINISHED_TRACES_MAX: usize = 4_096;
-/// A timeline is dropped at this age, which no request reaches. A forwarded one may end without an answer.
+/// The age at which a leaked timeline is dropped: a forwarded request may end without a response.
 const TIMELINE_AGE_MAX: Duration = Duration::from_mins(11);
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
@@ -57,17 +57,17 @@ struct OpenRequest {
     operations: SmallVec<[OpHandle; 2]>,
 }
 
-/// The open requests, and what is remembered of the finished ones.
+/// Tracks the requests in progress, and keeps statistics and traces of the finished ones.
 #[derive(Debug)]
 pub(crate) struct RequestTracker {
     me: NodeId,
     now: Moment,
-    /// The request for which the node works at this moment.
+    /// The request that the node is processing right now. New operations are attributed to it.
     current_request: Option<Requester>,
     open: FxHashMap<Requester, Box<OpenRequest>>,
     by_operation: FxHashMap<OpHandle, SmallVec<[Requester; 1]>>,
     next_sweep: Instant,
-    /// The span that has caused the next request of a client.
+    /// The parent span for the client request that is submitted next.
     pub(crate) next_trace_parent: Option<TraceParent>,
     span_count: u64,
     /// The traced requests that have ended.
@@ -110,7 +110,7 @@ impl RequestTracker {
             return;
         };
         let is_sampled = self.top.count(now.mono, &summary);
-        // These two take as long as their client wishes.
+        // Long polls get no timeline, because the client chooses their duration.
         if !matches!(request, Request::Wait(_) | Request::Feed(_)) {
             let mut timeline = Timeline::new(summary, now);
             timeline.is_sampled = is_sampled;
@@ -228,13 +228,13 @@ impl RequestTracker {
         }
     }
 
-    /// Records that an operation has asked a node, or this node's disk.
+    /// Records that an operation has sent a request to a node, or to the local disk.
     pub(crate) fn on_call(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
         let now = self.now.mono;
         self.for_each_timeline(operation, |timeline| timeline.record_call(node, kind, now));
     }
 
-    /// Records the answer to a call.
+    /// Records the response to a call.
     pub(crate) fn on_response(
         &mut self,
         now: Instant,
@@ -247,10 +247,10 @@ impl RequestTracker {
         });
     }
 
-    /// Looks at a message that leaves: it may be a call, or end a forwarded request.
+    /// Inspects an outgoing message, which may start a call or finish a forwarded request.
     pub(super) fn on_send(&mut self, to: NodeId, message: &Message) {
         if let Some((id, kind)) = CallKind::of_request(message) {
-            // This node coordinates such a write itself, and the calls of that attempt say more.
+            // Skip forwards to this node; their replica calls are traced instead.
             if kind != CallKind::Forward || to != self.me {
                 self.on_call(OpHandle::of(id), to, kind);
             }
@@ -265,7 +265,7 @@ impl RequestTracker {
         }
     }
 
-    /// Records that a client no longer waits, so that the error of its request is no failure.
+    /// Marks a request as cancelled by its client, so that its error does not count as a failure.
     pub(crate) fn on_cancel(&mut self, id: RequestId) {
         if let Some(open) = self.open.get_mut(&Requester::Client(id)) {
             open.timeline.is_cancelled = true;

@@ -19,7 +19,7 @@ use crate::{
 pub struct Moment {
     /// Monotonic time, for timeouts and latencies.
     pub mono: Instant,
-    /// Wall clock in unix milliseconds; may jump. For display and expiry, never to order writes.
+    /// Wall clock in Unix milliseconds; may jump. For display and expiry, never to order writes.
     pub wall_ms: u64,
 }
 
@@ -43,7 +43,7 @@ pub enum Output {
         /// The message.
         message: Message,
     },
-    /// Answer a client. There is exactly one reply per request.
+    /// Respond to a client. There is exactly one reply per request.
     Reply {
         /// The request.
         id: RequestId,
@@ -87,7 +87,7 @@ pub struct HostStatus {
     pub issuer: String,
     /// The names of the CAs that this node trusts, sorted.
     pub trusted_issuers: Vec<String>,
-    /// How far the store is with the compaction that an operator has requested.
+    /// Progress of the store compaction that an operator has requested.
     pub compaction: CompactionProgress,
     /// The credentials that have connections to this node.
     pub credentials: Vec<CredentialUse>,

@@ -25,7 +25,7 @@ pub enum Event {
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         timestamp: Option<HlcTimestamp>,
-        /// The end of the dot's shard, in buckets of counters.
+        /// In counter buckets: the end of the time window of the shard that was incremented.
         window_end: Option<WindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<NewActorRule>,
@@ -35,11 +35,11 @@ pub enum Event {
         /// The record's key.
         key: RecordKey,
     },
-    /// Two replicas hold different values under one dot; the merge was refused.
+    /// Two replicas hold different values under one dot; the merge was rejected.
     EqualDotsDiffer {
         /// The record's key.
         key: RecordKey,
-        /// The node whose record was refused.
+        /// The node whose record was rejected.
         from: NodeId,
     },
     /// A peer sent a record that failed its checksum, and this node dropped the record.
@@ -66,7 +66,7 @@ pub enum Event {
         /// The key of one of the items.
         key: RecordKey,
     },
-    /// This node refused a request because it had reached a limit.
+    /// This node rejected a request because it had reached a limit.
     Rejected {
         /// Name of the limit.
         limit: Limit,
@@ -99,7 +99,7 @@ pub enum Event {
         /// The replica that the hint was meant for.
         owner: NodeId,
     },
-    /// A fallback stored a hint for a replica that is down or silent.
+    /// A fallback stored a hint for a replica that is down or unresponsive.
     FallbackUsed {
         /// The replica.
         owner: NodeId,
@@ -108,17 +108,17 @@ pub enum Event {
     },
     /// Gossip changed its view of a member.
     Membership(MembershipEvent),
-    /// A peer has stopped answering this node. Requests no longer wait for it.
+    /// A peer has stopped responding to this node. Requests no longer wait for it.
     PeerUnreachable {
         /// The peer.
         node: NodeId,
     },
-    /// A peer that was out of reach answers again.
+    /// A peer that was unreachable is responding again.
     PeerReachable {
         /// The peer.
         node: NodeId,
     },
-    /// A comparison of replicas with a peer has ended.
+    /// An anti-entropy comparison with a peer has ended.
     ReplicasCompared {
         /// The peer.
         peer: NodeId,
@@ -133,32 +133,32 @@ pub enum Event {
     GarbageCollected {
         /// The record's key.
         key: RecordKey,
-        /// The key's new GC epoch: replicas refuse records read under earlier ones.
+        /// The key's new GC epoch: replicas reject records read under earlier ones.
         gc_epoch: GcEpoch,
         /// True if the record is deleted, false if only its version vector is compacted.
         is_purged: bool,
-        /// The record's versions and version vector before the collection.
+        /// The record's versions and version vector before garbage collection.
         state: Box<VersionSet>,
     },
-    /// This node cannot refill a damaged block of its store yet, because another replica is down.
+    /// This node cannot yet refetch the records lost in a corrupt block, because another replica is down.
     GapRefillBlocked {
         /// A replica that is down.
         node: NodeId,
     },
-    /// This node has refilled a damaged block of its store with the records of all other replicas.
+    /// This node has refetched the records lost in a corrupt block from all other replicas.
     GapRefilled,
-    /// This node has built an index, so its answers count for queries.
+    /// This node has built a secondary index, and can now take part in its queries.
     IndexBuilt {
         /// Name of the bucket.
         bucket: String,
         /// Name of the index.
         index: String,
     },
-    /// This node has answered a page of a query.
+    /// This node has returned one page of query results.
     Queried {
-        /// Records looked at.
+        /// Number of records examined.
         examined: u64,
-        /// How many of them needed a read of their own.
+        /// Number of examined records that needed a separate read by key.
         point_reads: u64,
         /// Items in the page.
         returned: u64,
@@ -186,7 +186,7 @@ pub enum Event {
         records: u64,
         /// Total size of the records read, in bytes.
         bytes: u64,
-        /// Number of damaged records.
+        /// Number of corrupt records.
         corrupt: u64,
     },
     /// A member has a new address.
@@ -236,20 +236,20 @@ pub enum Event {
         /// The reason.
         why: QuarantineReason,
     },
-    /// The members agreed that this node's earlier data does not count. The node receives the data
-    /// of the other owners.
+    /// The members have agreed to disregard this node's earlier data. It now refetches its data from the
+    /// other owners.
     Rebuilding {
         /// Number of token range transfers that the rebuild needs.
         transfers: usize,
     },
-    /// The rebuild is complete: this node's data counts again.
+    /// The rebuild is complete, and this node counts towards read quorums again.
     Rebuilt,
     /// The node cannot read the current cluster configuration. It must stop with a non-zero exit status.
     UnreadableConfig {
         /// The part that is unreadable.
         reason: String,
     },
-    /// The node has discarded this undecodable state, which it can compute or learn again.
+    /// The node has discarded the named metadata, which it could not decode but can recompute or refetch.
     UnreadableMetadata(&'static str),
     /// The store failed. The node must stop with a non-zero exit status.
     StoreFailed {
@@ -262,8 +262,8 @@ pub enum Event {
     Covered(CoveragePoint),
 }
 
-/// A rare code path that no other event reveals. A test scenario asserts that the mark was reported, so
-/// the scenario fails if it no longer reaches the path that it was written for.
+/// A rare code path that no other event reveals. A test scenario asserts that its coverage point was
+/// reported, so that it fails if it no longer reaches the path that it was written for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoveragePoint {
     /// A request sent under a newer cluster configuration waits until this node has adopted that one.
@@ -272,15 +272,15 @@ pub enum CoveragePoint {
     PageMergedInParts,
     /// The node stores a checkpoint with a cursor in the middle of a transfer.
     TransferCursorStored,
-    /// A transfer begins at such a cursor.
+    /// A transfer resumes from a stored cursor.
     TransferResumed,
     /// A read asked a fallback, but then got its quorum from the owners, and now waits for a read repair.
     ReadOutranFallback,
-    /// Two replicas compare a wide Merkle leaf by the sums of its chunks.
+    /// Two replicas compare a Merkle leaf with many keys by the hashes of its subranges.
     WideLeafCompared,
-    /// A comparison has left a wide Merkle leaf alone, because it was walked a moment ago.
+    /// Anti-entropy has skipped a Merkle leaf with many keys, because it compared that leaf recently.
     WideLeafSkipped,
-    /// The owners of a counter have agreed on a fold.
+    /// The owners of a counter have agreed to compact its shards.
     CounterCompactionAgreed,
 }
 

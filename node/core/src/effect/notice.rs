@@ -18,7 +18,7 @@ use crate::{
 /// The result of a read, for the operation that needs it.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
-    /// A quorum answered. Contains the merged versions, and the GC epoch under which they were read.
+    /// A quorum responded. Contains the merged versions, and the GC epoch under which they were read.
     Quorum(VersionSet, GcEpoch),
     Failed(ErrorBody),
 }
@@ -28,7 +28,7 @@ pub(crate) enum ReadOutcome {
 pub(crate) enum Notice {
     /// The local replica has finished a job.
     JobDone(JobResult),
-    /// The local replica has finished the job to which the operation gave this number.
+    /// The local replica has finished one of the operation's many jobs, identified by its index.
     BulkItemDone(u32, JobResult),
     /// A read that the operation needs has ended.
     Read(ReadOutcome),
@@ -36,18 +36,18 @@ pub(crate) enum Notice {
     MissingBase(MissingBase),
     /// A repair that the operation waits for has ended.
     Repaired(RepairOutcome),
-    /// A page of this node's records that the operation has asked for.
+    /// The result of a local store scan that the operation requested.
     ScanPage {
         io_id: IoId,
         records: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         /// True if the scan has stopped before the end of its range.
         more: bool,
     },
-    /// The first of the records that the operation has asked this node's store for by key.
+    /// The result of a local multi-key read. It may cover only a prefix of the requested keys.
     Records(Vec<Result<Option<Bytes>, Unreadable>>),
-    /// The answer to a read that the operation has started, with the number that it gave that read.
+    /// The index and response of one of the reads that the operation has started.
     ReadResponse(usize, Box<Response>),
-    /// A queued waiter or page of a feed has got its permit to read.
+    /// A long poll or feed request that was queued by the concurrency limit may now read.
     ReadPermit,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct MissingBase {
 #[derive(Debug)]
 pub(crate) struct RepairOutcome {
     pub(crate) replica: NodeId,
-    /// Why the replica refused the repair; none if the replica stored it.
+    /// Why the replica rejected the repair; none if the replica stored it.
     pub(crate) rejection: Option<RepairFailure>,
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum RepairFailure {
 /// An internal event that one component of the node reports, and on which other components must act.
 #[derive(Debug)]
 pub(crate) enum InternalEvent {
-    /// A transfer has stored a page, and all before it.
+    /// A transfer has stored a page of records, as well as all earlier pages.
     PageStored {
         transfer: OpHandle,
         bytes: u64,
@@ -94,9 +94,9 @@ pub(crate) enum InternalEvent {
     TransferDone(OpHandle),
     /// A handoff has ended.
     HandoffEnded(OpHandle, HandoffResult),
-    /// A peer that was out of reach answers again.
+    /// A peer that was unreachable is responding again.
     PeerReachable(NodeId),
-    /// The members have refused this node's data directory as outdated. Its completed transfers no
+    /// The members have rejected this node's data directory as outdated. Its completed transfers no
     /// longer count.
     DirectoryRejected,
     /// The node cannot read the cluster configuration for this reason, and has to stop.
@@ -105,19 +105,19 @@ pub(crate) enum InternalEvent {
     QuarantineBegan,
     /// The quarantine has moved all outdated records away.
     QuarantineEnded,
-    /// This batch deletes the store's marker of a loss. The node completes it for the derived tables, and
-    /// stores it.
+    /// A write batch that deletes the store's marker for lost records. The node adds the matching changes to
+    /// the derived tables, and stores the batch.
     ClearLossMarker(RecordLoss, Vec<Write>),
     /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
     NeedsPaxosRound(RecordKey),
 }
 
-/// How the handoff of a page has ended.
+/// The result of handing off one batch of records.
 #[derive(Debug)]
 pub(crate) struct HandoffResult {
-    /// In the order of the page's records.
+    /// One outcome for each record, in the order of the batch.
     pub(crate) outcomes: Vec<HandoffOutcome>,
-    /// When the governor allows the next page.
+    /// The earliest time at which throttling allows the next batch.
     pub(crate) next_batch_at: Instant,
 }
 
@@ -126,16 +126,16 @@ pub(crate) struct HandoffResult {
 pub(crate) enum HandoffOutcome {
     /// Every recipient has the record on disk, and this node has deleted its copy.
     Delivered,
-    /// No owner needs the copy, or may have it. It is deleted or quarantined.
+    /// No owner needs the record or may receive it. The local copy was deleted or quarantined.
     Discarded,
-    /// There was no readable copy, and what there was is deleted.
+    /// The local copy was missing or unreadable. Any remains were deleted.
     Unreadable,
-    /// The copy, the ring or the GC epoch has changed, or the local disk hangs. The copy stays.
+    /// The record, ring or GC epoch changed meanwhile, or the local disk is stalled. The local copy is kept.
     Interrupted,
-    /// This recipient did not answer. The copy stays.
+    /// This recipient did not respond. The local copy is kept.
     TimedOut(NodeId),
-    /// Backpressure: this node, a recipient or the holder itself, has reached a limit. The copy stays.
+    /// The given node (a recipient or the sender) has reached a limit. The local copy is kept.
     Overloaded(NodeId, Limit),
-    /// This recipient could not store the record, for the given reason. The copy stays.
+    /// This recipient could not store the record, for the given reason. The local copy is kept.
     Failed(NodeId, String),
 }

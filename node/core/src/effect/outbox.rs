@@ -1,8 +1,7 @@
-//! The queues of a node's effects: messages, replies, store commands, and notices between its
-//! parts.
+//! Queues a node's effects: messages, replies, store commands, and notices between its components.
 //!
-//! The components (parts) of a node never call each other back. They leave notices here, which the node
-//! delivers in order. Each store command is recorded with its purpose, which routes its completion.
+//! Components use no callbacks. They queue notices here, which the node delivers in order. Each store command
+//! is recorded with its purpose, which determines the component that receives its completion.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -28,20 +27,20 @@ use crate::{
     storage::{Command, IoId, Write, gap::GapChange, identity::Identity},
 };
 
-/// Why a part of the node reads pages of the store.
+/// The purpose of a store scan, which determines the component that receives the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScanPurpose {
     /// To fill the index of hints.
     Hints,
     /// To build or check the Merkle trees.
     Trees,
-    /// To answer a range read.
+    /// To serve a range read.
     RangeRead,
-    /// To maintain a derived table.
+    /// To maintain a table that is derived from the records, such as a secondary index.
     DerivedTable,
-    /// To find out which records of a transfer or of a page of writes this node already holds.
+    /// To find out which records of a transfer or a write batch this node already stores.
     ExistingRecords(OpHandle),
-    /// To find records of other owners.
+    /// To find records that this node no longer owns.
     Cleanup,
     Quarantine,
     /// To count or compare quarantined records.
@@ -53,14 +52,14 @@ pub(crate) enum ScanPurpose {
 pub(crate) enum Continuation {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
-    /// Send this digest, if it still holds.
+    /// Send this digest of a key range, if it is still valid.
     SendDigest(Box<PendingDigest>),
     /// Put this cluster configuration into force.
     AdoptConfig(Arc<ClusterConfig>),
     ChangesStaged(StagedChangesWaiter),
     Identity(Identity),
-    /// Record that this version of the table of known data directories is on disk, and answer the
-    /// peer that announced its directory.
+    /// Record that this version of the table of known data directories is on disk, and respond to the peer
+    /// that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
     GcEpochRaised(GcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
@@ -74,7 +73,7 @@ pub(crate) enum Continuation {
     Discarded(NodeId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
     TimestampLease,
-    /// Go on with the maintenance of a derived table.
+    /// Continue maintaining a derived table, such as a secondary index.
     DerivedTable,
     Nothing,
 }
@@ -90,7 +89,7 @@ pub(crate) struct PendingDigest {
     pub(crate) page: RangePage,
 }
 
-/// Who waits for staged ring changes to become durable on this node.
+/// The peer, if any, to acknowledge once the staged ring changes are durable on this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StagedChangesWaiter {
     Peer(NodeId, RpcId),
@@ -103,7 +102,7 @@ pub(crate) struct GcEpochRaise {
     pub(crate) slot: u8,
     pub(crate) gc_epoch: GcEpoch,
     /// The sender, id and ring epoch of the tombstone GC request that asked for the higher GC epoch. None if
-    /// no such request waits for an answer.
+    /// no such request waits for a response.
     pub(crate) fence: Option<(NodeId, RpcId, RingEpoch)>,
 }
 
@@ -113,7 +112,7 @@ pub(crate) struct Outbox {
     me: NodeId,
     outputs: VecDeque<Output>,
     loopback: VecDeque<Message>,
-    /// The peers that have got messages of requests since the last heartbeats.
+    /// The peers that were sent data traffic since the last round of heartbeats.
     peers_in_use: BTreeSet<NodeId>,
     notices: VecDeque<(OpHandle, Notice)>,
     internal_events: VecDeque<InternalEvent>,
@@ -125,7 +124,7 @@ pub(crate) struct Outbox {
     scan_purposes: BTreeMap<IoId, ScanPurpose>,
     continuations: BTreeMap<IoId, Continuation>,
     next_op: u64,
-    /// Sees the calls and replies that leave.
+    /// Observes outgoing calls and replies, to time client requests.
     pub(crate) activity: RequestTracker,
 }
 
@@ -175,7 +174,7 @@ impl Outbox {
         self.push(Output::Send { to, class, message });
     }
 
-    /// Returns the peers that have got messages of requests since the last call.
+    /// Returns the peers that were sent data traffic since the last call of this method.
     pub(crate) fn take_peers_in_use(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.peers_in_use)
     }
@@ -226,12 +225,12 @@ impl Outbox {
         }
     }
 
-    /// The counter from which store commands get their tickets, the ids that their completions repeat.
+    /// Returns the counter for I/O request ids, which match store commands to their completions.
     pub(crate) const fn io_id_counter(&mut self) -> &mut u64 {
         &mut self.last_io_id
     }
 
-    /// Returns the ticket (id) that the next store command will get, without allocating it.
+    /// Returns the id that the next store command will get, without allocating it.
     pub(crate) const fn peek_io_id(&self) -> IoId {
         IoId(self.last_io_id + 1)
     }
@@ -256,7 +255,7 @@ impl Outbox {
         self.continuations.insert(io_id, then);
     }
 
-    /// Removes and returns the purpose of the completed store scan with this ticket.
+    /// Removes and returns the purpose of the completed store scan `io_id`.
     pub(crate) fn take_scan_purpose(&mut self, io_id: IoId) -> Option<ScanPurpose> {
         self.scan_purposes.remove(&io_id)
     }
@@ -266,11 +265,11 @@ impl Outbox {
         self.scan_purposes.range(..io_id).next().is_some()
     }
 
-    /// Removes and returns the action that waits for the completed store write with this ticket. `None`
-    /// if the local replica issued the write.
+    /// Removes and returns the action to run now that the store write `io_id` has completed. `None` if the
+    /// local replica issued the write.
     pub(crate) fn take_continuation(&mut self, io_id: IoId) -> Option<Continuation> {
         let then = self.continuations.remove(&io_id)?;
-        // Otherwise an older identity, promise or configuration could be the one on disk.
+        // If writes were reordered, an older identity, Paxos promise or configuration could end up on disk.
         assert!(
             self.continuations.range(..io_id).next().is_none(),
             "writes complete in order"
@@ -283,7 +282,7 @@ impl Outbox {
         self.continuations.values().any(kind)
     }
 
-    /// The newest configuration that is on its way to the disk.
+    /// Returns the newest cluster configuration that is being written to disk.
     pub(crate) fn config_being_stored(&self) -> Option<&Arc<ClusterConfig>> {
         let configs = self.continuations.values().filter_map(|then| {
             if let Continuation::AdoptConfig(config) = then {
@@ -295,7 +294,7 @@ impl Outbox {
         configs.max_by_key(|config| config.epoch)
     }
 
-    /// True if this GC epoch of `slot`, or a higher one, is on its way to the disk.
+    /// True if this GC epoch of `slot`, or a higher one, is being written to disk.
     pub(crate) fn is_storing_gc_epoch(&self, slot: u8, gc_epoch: GcEpoch) -> bool {
         self.continuations.values().any(|then| {
             matches!(then, Continuation::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)

@@ -6,11 +6,11 @@
 //! The other modules decide what to propose, or apply the result:
 //!
 //! - `staging`, `ring_commands` and `ring_status` serve an operator's requests about the ring.
-//! - `buckets`, `access` and `finalize_upgrade` make the changes that leave the ring as it is, through `config_change`.
+//! - `buckets`, `access` and `finalize_upgrade` make all other changes, through `config_change`.
 //! - `bulk_load_leases` cancels abandoned bulk loads.
 //! - `fencing` holds back or rejects messages that were sent under another configuration.
 //!
-//! Not decided here: how data follows a new ring (`rebalance`).
+//! `rebalance` moves the data after a ring change.
 
 pub(crate) mod access;
 pub(crate) mod buckets;
@@ -55,9 +55,9 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Agreement {
     voting: Voting,
-    /// The operator who waits for the open proposal, if any.
+    /// The operator request that the open proposal belongs to, if any.
     operator: Option<OperatorRequest>,
-    /// The operator request to answer once a configuration that was forced without a vote is on disk.
+    /// The request that forced a configuration without a vote. It completes once that is on disk.
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
     directory_version: ClusterVersion,
@@ -121,13 +121,13 @@ impl Agreement {
         }
     }
 
-    /// Waits to make a proposal that any voter could make. Returns true once `delay` has passed, and the
-    /// voters before this node have had their turns. The wait begins with the first call in an epoch.
+    /// Staggers a proposal that any voter could make. Returns true once `delay`, plus a delay for each
+    /// earlier voter, has passed since the first call in this epoch.
     pub(crate) fn await_turn(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
         self.voting.await_turn(cx, delay)
     }
 
-    /// Ends that wait, because there is nothing to propose any more.
+    /// Resets the timer of `await_turn`, because there is nothing to propose any more.
     pub(crate) const fn cancel_turn(&mut self) {
         self.voting.cancel_turn();
     }
@@ -236,7 +236,7 @@ impl Agreement {
         cx.out.persist(writes, adopt);
     }
 
-    /// Adopts a configuration without a vote, for the case that a majority is gone for good.
+    /// Adopts a configuration without a vote, after a majority has been permanently lost.
     fn force_commit(
         &mut self,
         cx: &mut Cx<'_>,
@@ -244,7 +244,7 @@ impl Agreement {
         origin: Origin,
         mut config: ClusterConfig,
     ) {
-        // The lost majority may have chosen a revocation with this node's vote, and not told it.
+        // Keep the accepted value's access revocations: the lost majority may have chosen that value.
         if let Some(value) = self.voting.accepted()
             && let Ok(accepted) = ClusterConfig::from_bytes(value)
         {
@@ -258,7 +258,7 @@ impl Agreement {
         self.learn_config(cx, directory, config);
     }
 
-    /// Moves on to the next epoch, and responds to the operators who have waited for the adopted one.
+    /// Advances to the next epoch, and responds to the requests that waited for the adopted configuration.
     pub(crate) fn on_config_adopted(
         &mut self,
         cx: &mut Cx<'_>,

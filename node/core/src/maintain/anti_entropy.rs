@@ -12,7 +12,7 @@
 //! throttles them to protect client traffic.
 //!
 //! - `shared_ranges` determines the pairs and the token ranges that they share.
-//! - `session` runs a comparison on the initiating node; `peer_requests` and `responses` are the peer's side.
+//! - `session` runs a comparison on the initiator; `peer_requests` and `responses` are the peer's side.
 //! - `merkle` maintains the trees, and `scan` builds and audits them.
 //! - `scrub` uses the same scan to detect corrupt records.
 
@@ -66,18 +66,18 @@ use crate::{
     storage::{IoId, RecordKey, ScanResult},
 };
 
-/// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
-/// with other sites, so that those slow ones never hold up local repair.
+/// Maximum number of concurrent comparisons that this node initiates within its site. Cross-site comparisons
+/// have a separate limit of the same size, so that they never delay local repair.
 const SESSIONS_MAX: usize = 2;
-/// Maximum number of peers' requests that wait for the local store at once.
+/// Maximum number of peers' requests that may be waiting for the local store.
 const PENDING_RESPONSES_MAX: usize = 32;
 /// With more partners than this, the interval between comparisons grows, so that their rate stays the same.
 const PARTNERS_PER_INTERVAL: u32 = 8;
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
-/// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
-/// alone for this many times as long as the reading took.
+/// Comparing a large leaf by subranges reads all of it on both nodes, and a busy leaf nearly always differs.
+/// The leaf is therefore skipped afterwards, for this multiple of the read time.
 const BACKOFF_FACTOR: u32 = 20;
 
 /// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
@@ -92,8 +92,8 @@ struct PairState {
     moved_keys: u64,
     moved_bytes: u64,
     last_error: &'static str,
-    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all have the
-    /// same backoff, so that one session compares them all again.
+    /// The large leaves that were compared recently, and the time until which they are skipped. They share
+    /// one backoff, so that a single session compares them all again.
     backed_off_leaves: Option<(BTreeSet<u32>, Instant)>,
 }
 
@@ -113,7 +113,7 @@ pub(crate) struct AntiEntropy {
     scan_paused_until: Instant,
     /// When the background scan requested its current page from the store.
     scan_started_at: Instant,
-    /// Schedules the scrub: the periodic scan of all records for disk damage.
+    /// Schedules the scrub: the periodic scan of all records for disk corruption.
     scrub: Scrub,
     bucket_deleter: BucketDeleter,
     /// How many times operators have requested anti-entropy with all peers.
@@ -246,7 +246,7 @@ impl AntiEntropy {
                 continue;
             }
             let id = self.new_task_id();
-            // An operator's request compares all leaves.
+            // A repair requested by an operator ignores the backoff of large leaves.
             let state = self
                 .pairs
                 .get_mut(&pair)
@@ -366,7 +366,7 @@ impl AntiEntropy {
         });
     }
 
-    /// Handles a peer's anti-entropy request or answer.
+    /// Handles a peer's anti-entropy request or response.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -377,7 +377,7 @@ impl AntiEntropy {
         self.refresh_pairs(cx);
         match message {
             TreeMessage::CompareHashes { .. } => self.on_hash_request(cx, from, id, &message),
-            // In another epoch, the leaves may have other numbers.
+            // Another ring epoch may use another tree depth, and so number the leaves differently.
             TreeMessage::AskLeaves { epoch, .. } if epoch != cx.cluster.ring.epoch() => {
                 let body = TreeMessage::Hashes {
                     readiness: TreeReadiness::EpochMismatch,
@@ -409,7 +409,7 @@ impl AntiEntropy {
                     });
                 }
             }
-            // A `Roots` message carries Merkle roots for an operator's status request, and is handled there.
+            // Handled by the operation that serves the operator's status request.
             TreeMessage::Roots(_) => {}
         }
     }
@@ -508,7 +508,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Runs the work that is due. Early calls are harmless. `recovering` is the number of damaged
+    /// Runs the work that is due. Early calls are harmless. `recovering` is the number of corrupt
     /// records that are being recovered.
     pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         let now = cx.now.mono;
@@ -530,7 +530,7 @@ impl AntiEntropy {
         }
     }
 
-    /// When `timeout` should be called next.
+    /// Returns when `on_timeout` should be called next.
     pub(crate) fn poll_timeout(&self) -> Instant {
         let next_timeout = self
             .sessions
@@ -557,7 +557,7 @@ impl AntiEntropy {
         self.sessions.keys().copied()
     }
 
-    /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
+    /// Returns the name, current size and limit of each of anti-entropy's in-memory structures.
     pub(crate) fn usage(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),

@@ -1,5 +1,5 @@
 //! Removes expired values, and finds other records that are due for cleanup: old tombstones, long
-//! version vectors and counters to fold.
+//! version vectors and counters to compact.
 //!
 //! To avoid scanning all records, each owner maintains a [table of due work](crate::storage::due_work),
 //! ordered by time and updated in the same batch as the record. Workers read the rows that are due and
@@ -50,9 +50,9 @@ use crate::{
     },
 };
 
-/// A scan passes about this many of the engine's markers for deleted rows.
+/// A scan stops after skipping about this many of the storage engine's deletion markers.
 const DELETION_MARKERS_MAX: usize = 16_384;
-/// How often a task without work looks at the time. That reads nothing.
+/// How often an idle task checks whether work is due. The check does not read the store.
 const TICK: Duration = Duration::from_secs(1);
 /// The pause before an expiry is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -60,20 +60,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROPOSALS_WAIT: Duration = Duration::from_secs(1);
 /// Work is *overdue* this many seconds after it has become due.
 const OVERDUE_SECONDS: u64 = 20;
-/// A step of overdue expiry has up to this many pages in flight. An import has as much, and would outrun
-/// a worker that waits for the disk after each page.
+/// Maximum number of pages in flight while expiry is overdue. A bulk load writes as much concurrently, and
+/// would outrun a worker that waits for the disk after each page.
 const OVERDUE_PAGES_MAX: usize = 16;
-/// Maximum number of rows that wait for the check whether they exist.
+/// Maximum number of due-work rows that the scrub may queue for an existence check.
 const ROWS_TO_VERIFY_MAX: usize = 4_096;
 
 /// The kinds of background work. They take turns, one page at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ExpiryTask {
-    /// Does the work of the rows that are due.
+    /// Processes the rows of this kind that are due.
     ProcessDue(DueKind),
     Sweep,
     Backfill,
-    /// Adds a row that the scrub doubts, if it is missing.
+    /// Restores the due-work row of an overdue record that the scrub has found, if the row is missing.
     VerifyRow,
 }
 
@@ -81,7 +81,7 @@ enum ExpiryTask {
 #[derive(Debug, Default)]
 struct StaleRowSweep {
     from: Bytes,
-    /// The rows of tombstones before `from`.
+    /// The number of tombstone rows before `from`.
     tombstones: u64,
 }
 
@@ -90,7 +90,7 @@ struct StaleRowSweep {
 struct ExpiryStep {
     task: ExpiryTask,
     started_at: Instant,
-    /// The rows whose records are being read. The position is in the [`Caller`] of their jobs.
+    /// The rows whose records are being read. Each job's [`Caller`] holds an index into this list.
     rows: Vec<DueWork>,
     pages: usize,
     pending_jobs: usize,
@@ -113,7 +113,7 @@ pub(crate) struct Expiry {
     sweep: Option<StaleRowSweep>,
     /// True if another sweep must follow the one in progress.
     must_sweep: bool,
-    /// The rows of overdue records that the scrub has met, with the records' sizes. The first is checked.
+    /// The row key and record size of each overdue record that the scrub has found, in checking order.
     rows_to_verify: VecDeque<(Bytes, usize)>,
     tombstones: u64,
     /// False while the queue of garbage collection cannot take another page.
@@ -123,11 +123,11 @@ pub(crate) struct Expiry {
 impl DerivedTable for Expiry {
     fn configure(&mut self, cx: &Cx<'_>) {
         self.backfill.configure(cx.cluster);
-        // The cursors have passed the rows of keys that had another first owner.
+        // This node may now be responsible for rows that it skipped because they had another first owner.
         self.rewind_cursors();
     }
 
-    /// Puts all rows of the new state, and deletes all others that the disk may hold.
+    /// Writes the due-work rows of the record's new state, and deletes the rows of its earlier states.
     fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let new = pending_maintenance(cx.cluster, write.key, write.new);
         let mut deleted = BTreeSet::new();
@@ -153,7 +153,7 @@ impl DerivedTable for Expiry {
         };
         let key = &location.key;
         for work in pending_maintenance(cx.cluster, key, new) {
-            // Only now can a scan see the row.
+            // Rewind only after the write has completed, when a scan can see the row.
             self.cursor(work.kind).rewind_to(work.unix_second);
             self.count_tombstone(work, key, 1);
         }
@@ -212,7 +212,7 @@ impl DerivedTable for Expiry {
                 self.end_step(cx, &step);
                 return MaintenanceStep::Wait(Duration::ZERO);
             }
-            // A page is damaged or abandoned, or the disk is full.
+            // A page is corrupt, its read was abandoned, or the disk is full.
             (Trigger::Scanned { .. } | Trigger::Due | Trigger::Rejected, task) => {
                 self.schedule.insert(task, cx.now.mono + BACKOFF);
                 return MaintenanceStep::Wait(Duration::ZERO);
@@ -264,7 +264,7 @@ impl Expiry {
         self.cursors[DueKind::Expiry as usize].remaining.is_some()
     }
 
-    /// Looks at a record that the scrub has read. If its work is overdue, its row may be missing.
+    /// Checks a record that the scrub has read. If its cleanup is overdue, its due-work row may be missing.
     pub(crate) fn audit_record(&mut self, cx: &Cx<'_>, key: &RecordKey, local_state: &LocalRecord) {
         for work in pending_maintenance(cx.cluster, key, local_state) {
             if (work.kind == DueKind::Compaction || is_overdue(cx, work))
@@ -276,8 +276,8 @@ impl Expiry {
         }
     }
 
-    /// Begins a sweep, because the scrub has read all records. Garbage collection then does not wait for its
-    /// interval, so that an operator can start it.
+    /// Starts a sweep for stale rows after a scrub. Also makes all tasks due immediately, so that an operator
+    /// can trigger garbage collection by requesting a scrub.
     pub(crate) fn on_scrub_ended(&mut self, now: Instant) {
         self.must_sweep = true;
         for (_, at) in &mut self.schedule {
@@ -303,7 +303,7 @@ impl Expiry {
             JobResult::Read(local_state @ (LocalRecord::Present(_) | LocalRecord::Absent)) => {
                 local_state
             }
-            // A record that replaces a lost one brings its own rows.
+            // Drop the row of a lost record. If the record is replaced, that write adds new rows.
             JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_unrecoverable(key) => {
                 LocalRecord::Absent
             }
@@ -314,7 +314,7 @@ impl Expiry {
             | JobResult::Strong(_) => return self.retry(cx, work),
         };
         if !pending_maintenance(cx.cluster, key, &local_state).contains(&work) {
-            // A write in progress may have put the row. A later one takes it out of `stale_rows` again.
+            // An in-flight write may have added the row. Later writes remove it from `stale_rows`.
             if cx.replica.has_write_in_flight(key) {
                 return self.retry(cx, work);
             }
@@ -333,7 +333,7 @@ impl Expiry {
                 {
                     candidates.enqueue(key.clone(), proposal);
                 }
-                // An owner may object to the round.
+                // Check the row again later, because an owner may vote against the GC round.
                 self.retry(cx, work);
             }
             ExpiryTask::ProcessDue(DueKind::Expiry)
@@ -436,7 +436,7 @@ impl Expiry {
         Some(MaintenanceStep::Scan(Table::DueWork, bounds))
     }
 
-    /// Starts the work of the rows in a page that are due. Their records share one read and one write.
+    /// Processes the due rows of a page. Their records share one store read and one write.
     fn process_due_page(
         &mut self,
         cx: &mut Cx<'_>,
@@ -461,7 +461,7 @@ impl Expiry {
                 }
                 let needs_paxos = kind == DueKind::Expiry && is_strong(cx.cluster, &key);
                 if needs_paxos {
-                    // The round may fail, or its proposer.
+                    // Check the row again later, because the Paxos round or its proposer may fail.
                     self.retry(cx, work);
                 }
                 if is_responsible(cx.cluster, kind, &key) {
@@ -488,7 +488,7 @@ impl Expiry {
         step.wait_or_end(cx.now.mono)
     }
 
-    /// Reads the records of the rows in a page that should have gone.
+    /// Reads the records of a page's past-due or unowned rows, to find out whether the rows are stale.
     fn sweep_page(
         &mut self,
         cx: &mut Cx<'_>,
@@ -529,7 +529,7 @@ impl Expiry {
         MaintenanceStep::Write(batch)
     }
 
-    /// Handles the end of a step's batch, and decides when its task goes on.
+    /// Handles the completion of a step's write, and schedules the task's next step.
     fn end_step(&mut self, cx: &mut Cx<'_>, step: &ExpiryStep) {
         if step.task == ExpiryTask::Backfill && self.backfill.on_written() {
             self.rewind_cursors();
@@ -547,11 +547,11 @@ impl Expiry {
             ExpiryTask::ProcessDue(DueKind::Expiry) if !self.is_expiring() || step.is_disk_full => {
                 TICK
             }
-            // Each round costs a sync on all members, so candidates should gather first.
+            // Each GC round costs a disk sync on all members, so let candidates accumulate first.
             ExpiryTask::ProcessDue(kind) if self.cursor(kind).remaining.is_none() => {
                 cx.limits.gc_interval
             }
-            // Clients make this work, so it must keep up with them under any load.
+            // Overdue expiry is not throttled: it must keep up with clients' writes under any load.
             ExpiryTask::ProcessDue(DueKind::Expiry) if is_late => Duration::ZERO,
             ExpiryTask::ProcessDue(_) => governed.min(took * 3),
             ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => {
@@ -589,11 +589,11 @@ fn is_overdue(cx: &Cx<'_>, work: DueWork) -> bool {
     work.unix_second.saturating_add(OVERDUE_SECONDS) < due_horizon(cx, work.kind)
 }
 
-/// Returns the first rows of a page whose records fit into a step, and the key at which the scan goes on.
+/// Returns the first rows of a page whose records fit into a step, and the key at which the scan resumes.
 fn parse_page(page: &[(Bytes, Bytes)], more: bool) -> (Vec<(DueWork, RecordKey)>, Option<Bytes>) {
     let mut rows = Vec::new();
     let mut bytes = 0;
-    // An empty value only shows how far the scan has come.
+    // An entry with an empty value is not a row. It only marks the scan's position.
     for (row, value) in page.iter().filter(|(_, value)| !value.is_empty()) {
         if bytes >= PAGE_BYTES {
             return (rows, Some(row.clone()));

@@ -1,4 +1,4 @@
-//! Transfers a page (a batch) of records to their owners, and then deletes the local copies.
+//! Transfers a batch of records to their owners, and then deletes the local copies.
 //!
 //! Both hinted handoff (`hints`) and the cleanup after a ring change (`rebalance::cleanup`) use this
 //! protocol. They choose which records to transfer, and when.
@@ -6,10 +6,10 @@
 //! The sender sends one message to each recipient, which responds with a *receipt* (`receive`). A local
 //! copy is deleted only when the receipts show that every recipient has stored the record durably. If a
 //! recipient rejects the record, or the local copy or the ring changes in the meantime, the copy is
-//! kept for a later attempt. The deletions for a page share one store write.
+//! kept for a later attempt. The deletions for a batch share one store write.
 //!
-//! In a cleanup the owners usually have the records already, so `compare_digests` first finds out which ones
-//! they lack. `congestion` limits the size and number of pages in flight.
+//! In a cleanup the owners usually have the records already, so `compare_digests` first finds the ones that
+//! they lack. `congestion` limits the size and number of batches in flight.
 
 mod compare_digests;
 pub(crate) mod congestion;
@@ -52,11 +52,11 @@ use crate::{
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
-/// A page takes no further record once it has this many bytes.
+/// A batch takes no further record once it has this many bytes.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
-/// How long a step of the handoff of hints may take. The hints for other nodes may wait meanwhile.
+/// Timeout for each step of a hint handoff. It is short because hints for other nodes may be waiting.
 const HINT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a step of another handoff may take. A failure costs one more scan of the store.
+/// Timeout for each step of a cleanup handoff. It is long because a failure costs another scan of the store.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the nodes that must have a copy on disk before its holder may delete it. That is a hint's
@@ -89,7 +89,7 @@ pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> 
     RecordHasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key.store_key(), record)
 }
 
-/// The handoff of one page. It ends with [`InternalEvent::HandoffEnded`].
+/// The handoff of one batch. It ends with [`InternalEvent::HandoffEnded`].
 #[derive(Debug)]
 pub(crate) struct HandoffOp {
     handle: OpHandle,
@@ -98,11 +98,11 @@ pub(crate) struct HandoffOp {
     step: HandoffStep,
     /// The number of local reads or removals that have not ended.
     pending_jobs: usize,
-    /// Notes the writes since the scan that has found the records. Hints have none.
+    /// Tracks writes to the records since they were scanned. `None` for hints.
     write_watch: Option<RangeTracker>,
     comparison: DigestComparison,
     receipts: Gather<Handoff, ()>,
-    /// The lowest share of time that a recipient has granted.
+    /// The lowest share of its time, in thousandths, that any recipient grants to handoffs.
     peer_share: u32,
     started_at: Instant,
     deadline: Instant,
@@ -116,19 +116,19 @@ enum HandoffStep {
     Removing,
 }
 
-/// This node's copy of one record of the page.
+/// This node's copy of one record of the batch.
 #[derive(Debug)]
 struct LocalCopy {
     /// The replica deletes the copy only if it still has these bytes.
     snapshot: HandoffRecord,
-    /// What each receipt must confirm.
+    /// The decoded record, whose versions each receipt must confirm.
     decoded: LocalRecord,
     /// The nodes that must send a receipt.
     recipients: Vec<NodeId>,
     /// The recipients that have not confirmed the record, by a digest or a receipt. A deletion is decided by
     /// the absence of rejections and timeouts, and is checked against this list.
     unconfirmed: Nodes,
-    /// `None` until all receipts are in, or something else has decided.
+    /// Whether to keep, delete or quarantine the copy. `None` until that is decided.
     disposition: Option<Disposition>,
 }
 
@@ -157,7 +157,7 @@ impl HandoffOp {
         op.spawn(cx)
     }
 
-    /// Starts the handoff of records that this node no longer owns, as a scan under `watch` has read them.
+    /// Starts to hand off records that this node no longer owns. `watch` tracks writes since their scan.
     pub(crate) fn start_for_unowned(
         cx: &mut Cx<'_>,
         records: &[HandoffRecord],
@@ -167,7 +167,7 @@ impl HandoffOp {
         op.write_watch = watch;
         for copy in &mut op.copies {
             match LocalRecord::decode(&copy.snapshot.key, &copy.snapshot.record) {
-                // The owners have its versions from the other replicas.
+                // An unreadable copy can be deleted: the owners have the data from the other replicas.
                 LocalRecord::Absent | LocalRecord::Unreadable => {
                     copy.disposition = Some(Disposition::Delete(HandoffOutcome::Unreadable));
                 }
@@ -216,7 +216,7 @@ impl HandoffOp {
         handle
     }
 
-    /// Takes the steps that have nothing to wait for.
+    /// Advances through the steps until one has to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.step == HandoffStep::Reading && self.pending_jobs == 0 {
             self.compare(cx);
@@ -321,7 +321,7 @@ impl HandoffOp {
     }
 
     fn awaits_receipts(&self) -> bool {
-        // After backpressure the others are still awaited, so that the next page finds their queues drained.
+        // After backpressure, still wait for all recipients, so that their queues drain for the next batch.
         let awaits = |copy: &LocalCopy| {
             matches!(
                 copy.disposition,
@@ -343,7 +343,7 @@ impl HandoffOp {
             .iter_mut()
             .filter(|copy| copy.recipients.contains(&from))
         {
-            // A receipt that is too short confirms nothing beyond its end.
+            // If the receipt has too few entries, treat the remaining records as unconfirmed.
             let (verdict, vector) = verdicts
                 .next()
                 .unwrap_or((WriteAck::Stored, VersionVector::new()));
@@ -356,7 +356,7 @@ impl HandoffOp {
         }
     }
 
-    /// Stops waiting for receipts, and removes the copies that may go.
+    /// Stops waiting for receipts, and deletes or quarantines the copies that need not be kept.
     fn remove_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
             let is_pending = |node: &&NodeId| !self.receipts.has_responded(**node);
@@ -400,7 +400,7 @@ impl HandoffOp {
                 return;
             }
             JobResult::Stored { .. } => return,
-            // The hint is damaged, or was deleted while the node was indexing its hints.
+            // The hint is corrupt, or was deleted while the node was indexing its hints.
             JobResult::Read(_) => Disposition::Delete(HandoffOutcome::Unreadable),
             JobResult::Rejected(Rejection::Limit(limit)) => {
                 Disposition::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
@@ -412,8 +412,8 @@ impl HandoffOp {
         });
     }
 
-    /// Withdraws the jobs that still wait for a read: this node might own their keys again before they ran.
-    /// The others are being written, and the store completes every write.
+    /// Cancels the jobs that still wait for a read, because this node might own their keys again by the time
+    /// they run. Jobs that are already writing always complete.
     fn cancel_waiting_jobs(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
             if cx
@@ -467,7 +467,7 @@ impl Operation for HandoffOp {
             Input::Timeout if cx.now.mono < self.deadline => self.receipts.resend_if_due(cx),
             Input::Timeout if is_sending => self.remove_copies(cx),
             Input::Timeout => self.cancel_waiting_jobs(cx),
-            // The new ring may name other recipients. A deletion goes on: the old ones have the record.
+            // The recipients may have changed. Deletions continue, as the old recipients have the records.
             Input::ConfigChanged if is_comparing || is_sending => {
                 self.comparison.calls.restart();
                 for copy in &mut self.copies {
@@ -495,7 +495,7 @@ impl LocalCopy {
         }
     }
 
-    /// Returns the record if the store certainly still has it as the scan has found it.
+    /// Returns the record if it is provably unchanged since the scan.
     fn record_if_unchanged(
         &self,
         cx: &mut Cx<'_>,
@@ -515,7 +515,7 @@ impl LocalCopy {
         .then(|| Arc::clone(stored))
     }
 
-    /// Returns what becomes of the copy after a recipient's verdict; `None` if that confirms the record.
+    /// Decides what to do with the copy after a recipient's verdict. `None` if the verdict confirms it.
     fn disposition_after(
         &self,
         cx: &Cx<'_>,
@@ -543,7 +543,7 @@ impl LocalCopy {
         }))
     }
 
-    /// True if tombstones near the key may have been collected while this node was out of the ring. Its copy
+    /// True if tombstones near the key may have been purged while this node was out of the ring. Its copy
     /// could then bring a deleted value back.
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica

@@ -1,12 +1,12 @@
 //! Hinted handoff: delivers writes to the replicas that missed them (Dynamo, section 4.6).
 //!
 //! While a replica is unavailable, a fallback node stores its writes as *hints* (see
-//! `serve::put::replicate::fallback`). This module runs on the fallback. It loads the hint index at startup
+//! `serve::put::replicate::fallback`). This module runs on the fallback. It builds the hint index at startup
 //! and schedules delivery to each replica that is up, independently of client traffic.
 //!
-//! Hints are sent in batches called pages, rotating between destinations at a pace set by the governor,
-//! which throttles background work. `handoff` transfers each page and deletes the delivered hints. If a
-//! replica is unresponsive or rejects a page, delivery to that replica backs off.
+//! Hints are sent in batches, rotating between destinations at a pace set by the governor, which throttles
+//! background work. `handoff` transfers each batch and deletes the delivered hints. If a replica is
+//! unresponsive or rejects a batch, delivery to that replica backs off.
 //!
 //! If the ring has changed and the intended replica no longer owns the key, the hint goes to the
 //! current owners instead.
@@ -42,11 +42,11 @@ use crate::{
     storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
 };
 
-/// Maximum number of pages on their way to all replicas.
+/// Maximum number of batches in flight, across all replicas.
 const BATCHES_MAX: usize = 8;
-/// The least time between two pages. Other inputs get the node's lock meanwhile.
+/// Minimum time between two batches, which lets other work acquire the node's lock.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
-/// How many hints that must wait are examined to fill a page: for all replicas, and at least for each.
+/// How many undeliverable hints may be skipped to fill a batch: in total, and at least per replica.
 const EXAMINED_MAX: usize = 1_024;
 const EXAMINED_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
@@ -68,7 +68,7 @@ pub(crate) struct HintedHandoff {
     next_scan_key: Bytes,
     destinations: LiteMap<NodeId, Destination>,
     batches: BTreeMap<OpHandle, NodeId>,
-    /// The replica that has got the last page.
+    /// The replica that was sent the last batch.
     last_owner: Option<NodeId>,
     paused_until: Instant,
     next_tick: Instant,
@@ -76,7 +76,7 @@ pub(crate) struct HintedHandoff {
 }
 
 impl HintedHandoff {
-    /// Sends the next page of hints to a replica that is reachable again. After a restart, also continues to
+    /// Sends the next batch of hints to a replica that is reachable again. After a restart, also continues to
     /// index the stored hints.
     pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
@@ -99,7 +99,7 @@ impl HintedHandoff {
         }
     }
 
-    /// Starts a page for the next of these replicas that can take one.
+    /// Starts a batch for the next of these replicas, in round-robin order, that is ready for one.
     fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
         let now = cx.now.mono;
         let skips_max = (EXAMINED_MAX / owners.len().max(1)).max(EXAMINED_MIN);
@@ -128,7 +128,7 @@ impl HintedHandoff {
                 .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
             assert!(
                 self.batches.len() <= BATCHES_MAX,
-                "pages in flight are bounded"
+                "batches in flight are bounded"
             );
             self.last_owner = Some(owner);
             self.next_tick = now + BATCH_INTERVAL;
@@ -136,7 +136,7 @@ impl HintedHandoff {
         }
     }
 
-    /// Handles the end of a handoff, if it was one of hints, and schedules the next.
+    /// Handles the end of a hint handoff, and schedules the next. Ignores other handoffs.
     pub(crate) fn on_handoff_ended(
         &mut self,
         cx: &mut Cx<'_>,
@@ -299,10 +299,10 @@ impl HintedHandoff {
 /// Progress of hint delivery to one replica.
 #[derive(Debug)]
 struct Destination {
-    /// The last key examined for the previous page; the next page continues after it.
+    /// The last key examined for the previous batch; the next batch continues after it.
     last_key: Option<RecordKey>,
     window: CongestionWindow,
-    /// Keeps the node from examining the same hints again at once.
+    /// No batch starts before this time, to avoid examining undeliverable hints in a busy loop.
     idle_until: Instant,
     backoff: ResendTimer,
     /// Why hints are not delivered; empty if they are.
@@ -337,9 +337,9 @@ impl Destination {
         }
     }
 
-    /// True if another page may start, while `batches` are on their way.
+    /// True if another batch may start while `batches` are in flight.
     fn can_start_batch(&self, now: Instant, batches: usize) -> bool {
-        // A new round through the hints would choose those again that are on their way.
+        // Do not wrap around while batches are in flight: that would select their hints again.
         let has_capacity =
             batches == 0 || (self.last_key.is_some() && batches < self.window.batches_max());
         has_capacity && self.idle_until <= now && self.backoff.is_due(now)
@@ -384,7 +384,7 @@ impl Destination {
         chosen
     }
 
-    /// Delays the next page, and keeps what has gone wrong with `node` for the operator.
+    /// Delays the next batch, and records the error for the status output.
     fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, problem: &str) {
         self.last_error = format!("{} {problem}", cx.cluster.name(node));
         let now = cx.now.mono;

@@ -1,6 +1,6 @@
 //! Exchanges progress reports between the members, and keeps those of the current epoch.
 //!
-//! Members report to their neighbours, and to those who poll them (`polling`). A report carries its sender's
+//! Members report to their neighbours, and to nodes that poll them (`polling`). A report carries its sender's
 //! epoch, so a node that has missed a configuration soon notices.
 //!
 //! Not decided here: what this node reports (`rebalance`), and what follows from the reports.
@@ -27,7 +27,7 @@ use crate::{
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often one peer, in turn, gets this node's progress report while no ring change runs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long all neighbours hear that this node has become clean. A single report may be lost.
+/// How long the end of this node's cleanup is reported to all neighbours, since a single report may be lost.
 const BROADCAST_TIME: Duration = Duration::from_secs(1);
 
 /// What the other nodes have reported, and when this node reports next.
@@ -38,7 +38,7 @@ pub(crate) struct ProgressReports {
     participants: BTreeSet<NodeId>,
     /// Nodes outside the ring that have reported that they hold no records or hints.
     empty_nonmembers: BTreeSet<NodeId>,
-    /// Whether this node was clean in its last progress report.
+    /// Whether this node's last report said that it holds no records of other owners.
     reported_clean: bool,
     /// Until when progress reports go to all neighbours, because `reported_clean` has changed.
     broadcast_until: Instant,
@@ -89,7 +89,7 @@ impl ProgressReports {
             before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base_epoch;
         self.empty_nonmembers
             .retain(|node| !has_missed_a_change && !is_ring_member(config, *node));
-        // The members forget all reports at a new epoch. After a ring change, they need this one soon.
+        // Members discard all reports at a new epoch, so broadcast the cleanup state after a ring change.
         self.reported_clean = is_clean && config.old_ring.is_none();
         self.report_soon(cx.now.mono);
     }
@@ -125,7 +125,7 @@ impl ProgressReports {
         cx.cluster.send_members(cx.out, &peers);
     }
 
-    /// Returns the peers that get this node's next report. `busy` says whether that is changing.
+    /// Returns the recipients of this node's next report. `busy` is true while its progress is changing.
     fn choose_recipients(&mut self, cx: &Cx<'_>, busy: bool) -> Vec<NodeId> {
         let cluster = cx.cluster;
         let mut peers = cluster.all_peers();
@@ -135,13 +135,13 @@ impl ProgressReports {
         if peers.is_empty() || ((busy || outside) && !cluster.is_large()) {
             return peers;
         }
-        // Report to one peer at a time, in rotation; in a large cluster, whoever needs more polls for it.
-        // Reports never stop, because a peer ignores them until it has heard of this node.
+        // Report to one peer at a time, in rotation; in a large cluster, nodes that need more reports poll.
+        // Reports never stop, because a peer ignores them until it has learned of this node.
         self.next_peer = (self.next_peer + 1) % peers.len();
         let next = peers.swap_remove(self.next_peer);
         let is_broadcasting = cx.now.mono < self.broadcast_until;
         peers.retain(|node| {
-            // A peer answers the first report that it takes.
+            // A peer replies to the first report that it accepts, so repeat until its report arrives.
             outside
                 && cluster.reaches(*node)
                 && (is_broadcasting || !self.latest.contains_key(node))
@@ -204,7 +204,7 @@ impl ProgressReports {
     pub(crate) fn departed_node_with_data(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();
-        // A barred node cannot report, and must not be able to stop tombstone GC by asking to join.
+        // An unadmitted node cannot report, and must not be able to block tombstone GC by asking to join.
         let outside = outside.filter(|node| !cx.cluster.is_unadmitted(*node));
         let former = config
             .old_ring

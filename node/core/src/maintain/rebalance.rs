@@ -84,7 +84,7 @@ impl Rebalancer {
         self.transfers.reset_for_new_epoch(operations);
         self.transfers.plan_ring_change(cx, operations);
         if !before.is_suspended(me) {
-            // Only transfers after the suspension count: until then, writes could rely on the lost copies.
+            // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.
             self.cancel_rebuild(operations);
         }
     }

@@ -1,4 +1,4 @@
-//! Decides when a damaged record is recovered from the other replicas, and how many recoveries run
+//! Decides when a corrupt record is recovered from the other replicas, and how many recoveries run
 //! at the same time.
 //!
 //! Not decided here: what the recovered record is (the read operation and the replica).
@@ -13,10 +13,10 @@ use crate::{
     storage::gap::in_gaps,
 };
 
-/// How long a recovery waits for the answers of all other replicas.
+/// How long a recovery waits for the responses of all other replicas.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Counts the damaged records that this process has found and repaired.
+/// Counts the corrupt records that this process has found and repaired.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CorruptionTotals {
     pub(crate) found: u64,
@@ -24,8 +24,8 @@ pub(crate) struct CorruptionTotals {
     pub(crate) repaired: u64,
 }
 
-/// Handles a record that was found damaged: reads it from all other replicas, unless that is in
-/// progress. A damaged hint is lost; its owner gets the data from the other replicas.
+/// Handles a record that was found corrupt: reads it from all other replicas, unless that is in
+/// progress. A corrupt hint is lost; its owner gets the data from the other replicas.
 pub(crate) fn recover(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -39,7 +39,7 @@ pub(crate) fn recover(
     }
     if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
         totals.found += u64::from(!cx.replica.is_unrecoverable(record_key));
-        // A gap is reported as a whole, because it may contain any number of keys.
+        // A lost range (gap) is reported once instead of per key, because it may contain any number of keys.
         if is_hint || !in_gaps(&cx.cluster.gaps, record_key.bucket, record_key.token) {
             cx.out.event(Event::CorruptRecord {
                 key: record_key.clone(),

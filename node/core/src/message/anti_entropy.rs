@@ -13,17 +13,17 @@ use crate::{
     storage::{RecordKey, merkle_trie::Prefix},
 };
 
-/// Maximum number of chunks in one request.
+/// Maximum number of subranges in one `AskSubranges` request.
 pub const ASK_SUBRANGES_MAX: usize = 64;
 
-/// How much one request of a comparison may carry.
+/// Size limits for one anti-entropy request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchLimits {
-    /// Merkle subtrees in one `Ask`.
+    /// Merkle subtrees in one `CompareHashes` request.
     pub branches: usize,
     /// Merkle leaves in one request.
     pub leaves: usize,
-    /// Keys in one listing of leaves, in chunks.
+    /// Keys in one `Leaves` response, as a multiple of the subrange size.
     pub subranges_listed: usize,
     /// Keys in one batch of records.
     pub batch_keys: usize,
@@ -32,7 +32,7 @@ pub struct BatchLimits {
 }
 
 impl BatchLimits {
-    /// Within a site: small, so that clients hardly notice a comparison.
+    /// Limits within a site. They are small, so that anti-entropy hardly delays clients.
     pub const SAME_SITE: Self = Self {
         branches: 64,
         leaves: 256,
@@ -40,7 +40,7 @@ impl BatchLimits {
         batch_keys: 256,
         batch_bytes: 512 << 10,
     };
-    /// Between sites: large, because each request costs a long round trip.
+    /// Limits between sites. They are large, because each request costs a long round trip.
     pub const CROSS_SITE: Self = Self {
         branches: 1_024,
         leaves: 2_048,
@@ -55,12 +55,12 @@ impl BatchLimits {
 pub struct SubtreeHash {
     /// The token prefix that identifies the subtree.
     pub prefix: Prefix,
-    /// The subtree's hash at the node that asks.
+    /// The subtree's hash at the requesting node.
     #[serde(rename = "sum")]
     pub hash: u64,
 }
 
-/// A subtree whose hashes differ, with the hashes of its children at the node that answers.
+/// A subtree whose hashes differ, with the hashes of its children at the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DifferingSubtree {
     /// The token prefix that identifies the subtree.
@@ -75,7 +75,7 @@ pub struct DifferingSubtree {
 pub enum TreeReadiness {
     /// The trees can be compared.
     Ready,
-    /// The answering node is still building its Merkle tree.
+    /// The responding node is still building its Merkle tree.
     Building,
     /// The two nodes have different versions (epochs) of the cluster configuration.
     #[serde(rename = "OtherRing")]
@@ -129,7 +129,7 @@ pub struct PeerSyncReport {
     #[serde(rename = "leads")]
     pub is_initiator: bool,
     /// The sequence number of the last operator request for a comparison that is fulfilled for this
-    /// peer. Only valid if `leads` is true.
+    /// peer. Only valid if `is_initiator` is true.
     pub repair_seq: u64,
     /// Time since the two nodes' records were last known to agree, in milliseconds.
     pub agreed_ms_ago: Option<u64>,
@@ -164,7 +164,7 @@ pub struct Roots {
     pub pairs: Vec<PeerSyncReport>,
 }
 
-/// Requests and answers about Merkle trees.
+/// Requests and responses about Merkle trees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TreeMessage {
     /// Asks a peer to compare the hashes of Merkle subtrees.
@@ -181,14 +181,14 @@ pub enum TreeMessage {
         #[serde(rename = "doubtful")]
         suspect_leaves: Vec<u32>,
     },
-    /// Tells a peer in another site that a comparison with it has agreed.
+    /// Notifies a peer in another site that a comparison with it has left no differences.
     Agreed {
         /// The placement of the compared buckets.
         placement: Placement,
         /// How many milliseconds ago the comparison began.
         ms_ago: u64,
     },
-    /// The answer to `Ask`: the prefixes that differ.
+    /// The response to `CompareHashes`: the subtrees that differ.
     #[serde(rename = "Sums")]
     Hashes {
         /// Whether the receiver could compare.
@@ -200,14 +200,14 @@ pub enum TreeMessage {
     AskLeaves {
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The placement (replication factor) of the buckets whose keys are wanted.
+        /// The placement (replication factor) of the buckets whose keys are requested.
         placement: Placement,
         /// The numbers of the leaves, in ascending order.
         leaves: Vec<u32>,
         /// Only the keys in this range.
         range: KeyRange,
     },
-    /// The answer to `AskLeaves`: the keys in the requested Merkle leaves, in order.
+    /// The response to `AskLeaves`: the keys in the requested Merkle leaves, in order.
     Leaves {
         /// The keys and their records' summaries.
         entries: Vec<LeafKey>,
@@ -217,32 +217,32 @@ pub enum TreeMessage {
         #[serde(rename = "blind")]
         is_incomplete: bool,
     },
-    /// Asks for the sums of consecutive ranges of keys (*chunks*) in these leaves, which have too many keys
-    /// to list them all.
+    /// Asks for the hashes of consecutive key ranges (*subranges*) in Merkle leaves that have too many keys
+    /// to list.
     #[serde(rename = "AskChunks")]
     AskSubranges {
-        /// The placement (replication factor) of the buckets whose keys are summed up.
+        /// The placement (replication factor) of the buckets whose keys are hashed.
         placement: Placement,
         /// The numbers of the leaves, in ascending order.
         leaves: Vec<u32>,
-        /// The first chunk begins after this key.
+        /// The first subrangebegins after this key.
         after: Option<RecordKey>,
-        /// The last key of each chunk. `None` for the chunk that runs to the end of the leaves.
+        /// The last key of each subrange. `None` for the subrange that runs to the end of the leaves.
         ends: Vec<Option<RecordKey>>,
     },
-    /// The answer to `AskChunks`.
+    /// The response to `AskSubranges`.
     #[serde(rename = "Chunks")]
     Subranges {
-        /// The sums of the first chunks. Chunks that were too large or unreadable are left out at the end.
+        /// One hash per subrange, in order. The list ends early at an oversized or unreadable subrange.
         #[serde(rename = "sums")]
         hashes: Vec<u64>,
     },
     /// Asks a peer for its records of these keys.
     Pull {
-        /// The keys of the wanted records.
+        /// The keys of the requested records.
         record_keys: Vec<RecordKey>,
     },
-    /// The answer to `Pull`. It may contain fewer records than requested.
+    /// The response to `Pull`. It may contain fewer records than requested.
     Pulled {
         /// Each record with its key, and the sender's GC epoch when it read the record.
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
@@ -252,14 +252,14 @@ pub enum TreeMessage {
         /// Each record with its key, and the sender's GC epoch when it read the record.
         records: Vec<(RecordKey, Bytes, GcEpoch)>,
     },
-    /// The answer to `Push`, sent once the receiver has merged and stored the records.
+    /// The response to `Push`, sent once the receiver has merged and stored the records.
     Pushed {
         /// Number of pushed records that could not be merged and stored.
         failed: u32,
     },
     /// Asks a node for the state of its comparisons with all peers.
     AskRoots(AskRoots),
-    /// The answer to `AskRoots`.
+    /// The response to `AskRoots`.
     Roots(Roots),
 }
 

@@ -1,10 +1,10 @@
 //! Packs the messages of many gets and writes into one frame, which the receiver handles as one batch.
 //!
-//! Each message keeps its own id and epochs, and is checked, answered and repeated by itself. The order
-//! stays, because a delta that overtakes its base costs a round trip.
+//! Each message keeps its own id and epochs, and is validated, acknowledged and retried individually. Order
+//! is preserved, because a delta that arrives before the state it builds on costs an extra round trip.
 //!
 //! The frame has the kind [`PEER_BATCH`], and its body is a list. Except in forwarded writes, fields are
-//! known by their position. So a new field in one of those messages needs a new version of the protocol.
+//! encoded by position, so adding a field to a batched message needs a new protocol version.
 
 use bytes::{Bytes, BytesMut};
 use quorate_wire::{
@@ -19,20 +19,20 @@ use super::{
     wire,
 };
 
-/// The most messages in one frame.
+/// Maximum number of messages in one frame.
 pub const MESSAGES_MAX: usize = 128;
-/// The most bytes of keys and values that share a frame. Larger frames would go by the queue for bulk data.
+/// Maximum bytes of keys and values in one batch. Larger frames would be sent through the bulk queue.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// A larger frame is refused, because many tiny messages take far more memory when they are decoded.
+/// Larger frames are rejected, because many tiny messages take far more memory once decoded.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// About the bytes of a version in an answer, without its value.
+/// Approximate encoded size of a version in a response, excluding its value.
 const VERSION_BYTES: usize = 128;
 
 /// Divides the messages for one peer into frames.
 #[derive(Debug, Default)]
 pub struct FramePacker {
     frames: Vec<Vec<Message>>,
-    /// The bytes that the last frame can still take. `None` if its message goes alone.
+    /// Remaining capacity of the last frame. `None` if it holds a message that cannot be batched.
     bytes_left: Option<usize>,
 }
 
@@ -61,10 +61,10 @@ impl FramePacker {
     }
 }
 
-/// Returns the bytes of a message's keys and values, or `None` if it shares no frame.
+/// Returns the size of a message's keys and values, or `None` if the message is never batched.
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "other messages are rare, or are pages already"
+    reason = "other messages are rare, or already carry many records"
 )]
 fn payload_bytes(message: &Message) -> Option<usize> {
     let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
@@ -112,7 +112,7 @@ pub fn append(messages: &[Message], out: &mut BytesMut) -> Result<(), EncodeErro
     if let [message] = messages {
         return wire::append(message, out);
     }
-    // The requests and answers of clients leave out fields, so they need their names.
+    // Client requests and responses omit optional fields, so they must be encoded with field names.
     frame::append_list(out, PEER_BATCH, messages, |message| {
         !matches!(message, Message::Forward(_) | Message::Forwarded { .. })
     })

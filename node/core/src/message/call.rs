@@ -1,6 +1,6 @@
 //! Typed calls between nodes: each request names the type of its reply.
 //!
-//! The table at the end of this file says which [`Message`] carries each of the two.
+//! The table at the end of this file maps each request and reply type to the [`Message`] that carries it.
 
 use std::fmt::Debug;
 
@@ -30,14 +30,14 @@ use crate::model::transfer_share::TransferShare;
 
 /// A request to another node. It may arrive more than once.
 pub(crate) trait Call: Debug + Send + 'static {
-    /// What the node answers.
+    /// The type of the response.
     type Reply: Debug + Send;
 
     /// Returns the traffic class of the request.
     fn class(&self) -> TrafficClass;
 
-    /// Returns the request as a message. `epoch` is the sender's at this moment, so a repeated request may
-    /// have a later one.
+    /// Wraps the request in a message. `epoch` is the sender's current ring epoch, so a retransmission may
+    /// carry a later one.
     fn message(&self, id: RpcId, epoch: RingEpoch) -> Message;
 
     /// Returns the reply in a message. `None` if the message is of another kind.

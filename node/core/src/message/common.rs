@@ -4,12 +4,12 @@ use bytes::Bytes;
 use quorate_wire::{CredentialId, Limit};
 use serde::{Deserialize, Serialize};
 
-/// Identifies a request between nodes; the answer repeats this id. Unique within the sender's process.
+/// Identifies a request between nodes; the response repeats this id. Unique within the sender's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RpcId(pub u64);
 
 impl RpcId {
-    /// So many low bits name the operation that has sent the request. The others number its rounds.
+    /// The number of low bits that identify the sending operation. The high bits count its request rounds.
     pub(crate) const OPERATION_BITS: u32 = 48;
 
     /// Returns the id for the same operation's next round of requests. Ids repeat after 65,536 rounds.
@@ -17,7 +17,7 @@ impl RpcId {
         Self(self.0.wrapping_add(1 << Self::OPERATION_BITS))
     }
 
-    /// Returns the same operation's id that is the most rounds away from this one.
+    /// Returns the same operation's id 32,768 rounds away, which is least likely to collide with this one.
     pub(crate) const fn farthest_round(self) -> Self {
         Self(self.0 ^ 1 << 63)
     }
@@ -61,7 +61,7 @@ impl Role {
 
 /// The authenticated sender of a request, as named by its certificate or token.
 ///
-/// The node that takes a request checks it. So a forwarded write carries neither scope nor credential.
+/// The node that receives a client's request authorizes it, so forwarded writes omit scope and credential.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Principal {
     /// The name in the credential.
@@ -77,7 +77,7 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// Returns a principal without a credential, as which a node acts. No grant or revocation applies to it.
+    /// Returns a principal for a node's own requests. Grants and revocations do not apply to it.
     pub fn internal(name: impl Into<String>, role: Role) -> Self {
         Self {
             name: name.into(),
@@ -104,7 +104,7 @@ pub enum ReplicaState {
     Absent,
     /// The replica's record, in the format of `storage::format`.
     Present(Bytes),
-    /// The replica's record is the one that the `Fetch` named as `known`.
+    /// The replica's record matches the `cached_hash` of the `Fetch`, and is omitted.
     #[serde(rename = "Known")]
     NotModified,
     /// The replica's record fails its checksum, so the key counts as neither present nor absent.
@@ -118,7 +118,7 @@ pub enum WriteAck {
     Durable,
     /// Merged, but not fsynced: the replica's durability is `interval`.
     Stored,
-    /// The replica refused the write because of this limit, and changed nothing.
+    /// The replica rejected the write because of this limit, and changed nothing.
     Overloaded(Limit),
     /// The replica failed to store the write, for this reason.
     Failed(String),

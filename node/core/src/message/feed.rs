@@ -1,4 +1,4 @@
-//! What a node sends to follow the log of a member, or to watch its records.
+//! Messages for reading a member's change log and for watching its records.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -8,12 +8,12 @@ use crate::storage::{
     feed::{LogPosition, LoggedChange},
 };
 
-/// Asks a node to notify the sender once, at its next durable change of such a record.
+/// Asks a node to notify the sender once, when it next durably changes a record in the given scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchRequest {
     /// Begins the watch. There is no reply if the node has too many watchers.
     Begin(WatchScope),
-    /// Prolongs the watch with the same id. If that has ended, the node notifies at once.
+    /// Extends the watch with the same id. If that watch has ended, the node notifies immediately.
     Renew(WatchScope),
 }
 
@@ -31,7 +31,7 @@ pub struct WatchScope {
     pub item: Option<NamePrefix>,
 }
 
-/// The records whose names begin alike. A collision of hashes only causes a needless read.
+/// Matches records by the hash of a key prefix. A hash collision only causes an unnecessary read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamePrefix {
     /// The length of the prefix in bytes, or [`WHOLE`](Self::WHOLE).
@@ -41,10 +41,10 @@ pub struct NamePrefix {
 }
 
 impl NamePrefix {
-    /// The length that stands for a whole name, however long.
+    /// The special `length` that matches the whole name instead of a prefix.
     pub const WHOLE: u8 = u8::MAX;
 
-    /// Returns the prefix of `length` bytes, or the whole name if that is shorter.
+    /// Hashes the first `length` bytes of `name`, or all of it if it is shorter.
     #[must_use]
     pub fn of(name: &[u8], length: u8) -> Self {
         let prefix = name.get(..length.into()).filter(|_| length != Self::WHOLE);
@@ -66,9 +66,9 @@ impl WatchScope {
 /// Asks for the entries of a log that follow a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRequest {
-    /// The records whose entries are wanted.
+    /// Selects the records whose log entries are returned.
     pub interest: WatchScope,
-    /// The last position that the consumer has passed; `None` to begin at the head.
+    /// The last position that the consumer has read; `None` to start after the newest entry.
     pub after: Option<LogPosition>,
     /// True if this request also begins a watch.
     #[serde(rename = "watches")]
@@ -80,11 +80,11 @@ pub struct LogRequest {
 pub struct LogPage {
     /// A short hash of the id of the node's data directory, to which the positions belong.
     pub directory: u64,
-    /// The wanted entries up to `reached`, ascending.
+    /// The matching entries up to `read_up_to`, in ascending order.
     pub entries: Vec<(LogPosition, LoggedChange)>,
     /// How far the log was read.
     #[serde(rename = "reached")]
     pub read_up_to: LogPosition,
-    /// True if that was its head when the request arrived.
+    /// True if `read_up_to` was the end of the log when the request arrived.
     pub is_head: bool,
 }

@@ -24,11 +24,11 @@ pub struct Fetch {
 pub struct FetchReply {
     /// The record or its absence.
     pub state: ReplicaState,
-    /// True if this replica may have lost an earlier state of the key. Its answer must not
+    /// True if this replica may have lost an earlier state of the key. Its response must not
     /// count towards a read quorum.
     pub suspect: bool,
     /// True if the record is a digest: each value is present but empty. Sent only if the
-    /// request allowed it with `full_max`.
+    /// request allowed it with `digest_threshold`.
     pub digest: bool,
     /// The replica's GC epoch when it read the record.
     pub gc_epoch: GcEpoch,
@@ -37,7 +37,7 @@ pub struct FetchReply {
     pub accepted: bool,
 }
 
-/// Asks a replica which keys of a page of writes have no record, not even a tombstone.
+/// Asks a replica which keys of a write batch have no record, not even a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindAbsent {
     /// Distinct keys of one bucket, in ascending order.

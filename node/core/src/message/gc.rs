@@ -17,7 +17,7 @@ pub enum GcAction {
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     #[serde(rename = "Compact")]
     PruneVector,
-    /// Give a counter this base, in place of the shards and duplicates that it sums up.
+    /// Replace a counter's old shards and duplicate corrections with this base, which holds their sum.
     #[serde(rename = "Fold")]
     CompactCounter(Box<CompactedBase>),
 }
@@ -27,7 +27,7 @@ pub enum GcAction {
 pub struct Candidate {
     /// The key.
     pub record_key: RecordKey,
-    /// Digest of the record's versions and version vector; for a fold, of the part that is folded.
+    /// Digest of the record's versions and version vector; for counter compaction, of the compacted part.
     pub digest: u128,
     /// What happens to the record.
     #[serde(rename = "goal")]
@@ -49,7 +49,7 @@ pub enum GcReadiness {
     /// The member was out of the ring, and may still hold data from its previous membership.
     #[serde(rename = "Away")]
     LeftRing = 4,
-    /// The member holds a hint for a key in the key range (slot) that is being collected.
+    /// The member holds a hint for a key in the token range (slot) of this GC round.
     #[serde(rename = "Hints")]
     HasHints = 5,
     /// The member's GC epoch for this key range is already as high as the proposed one.
@@ -82,7 +82,7 @@ impl GcReadiness {
     }
 }
 
-/// Requests and answers of garbage collection.
+/// Requests and responses of garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GcMessage {
     /// Asks a member whether its records on disk are identical to those proposed for garbage collection.
@@ -93,31 +93,31 @@ pub enum GcMessage {
         slot: u8,
         /// The keys proposed for garbage collection, limited to those that the receiver owns. Ascending.
         candidates: Vec<Candidate>,
-        /// True for the second vote, which only counters need, after the fence.
+        /// True for the additional vote that counter compaction needs after the `Fence` step.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         #[serde(rename = "again")]
         is_second_vote: bool,
     },
-    /// The answer to `Vote`.
+    /// The response to `Vote`.
     Voted {
-        /// The voter's GC epoch for the key range being collected.
+        /// The voter's GC epoch for the slot.
         gc_epoch: GcEpoch,
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
         /// For each candidate, in order: whether the member holds exactly this state.
         agreed: Vec<bool>,
     },
-    /// Asks a member to refuse from now on all copies of records that were read earlier, in one slot. To do
-    /// so, it raises the slot's GC epoch.
+    /// Asks a member to raise a slot's GC epoch, so that it rejects all copies of the slot's records that
+    /// were read earlier.
     Fence {
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot that this message is about.
+        /// The affected slot (1/256 of the token space).
         slot: u8,
-        /// The slot's new GC epoch: the member must refuse records that were read under a lower one.
+        /// The slot's new GC epoch: the member must reject records that were read under a lower one.
         gc_epoch: GcEpoch,
     },
-    /// The answer to `Fence`. If the member agrees, it has the new GC epoch on disk.
+    /// The response to `Fence`. If the member agrees, it has the new GC epoch on disk.
     Fenced {
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
@@ -126,25 +126,25 @@ pub enum GcMessage {
     Commit {
         /// The epoch of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot that this message is about.
+        /// The affected slot (1/256 of the token space).
         slot: u8,
         /// The GC epoch that the `Fence` message of this GC round has set.
         gc_epoch: GcEpoch,
         /// The keys proposed for garbage collection, limited to those that the receiver owns.
         candidates: Vec<Candidate>,
     },
-    /// The answer to `Commit`.
+    /// The response to `Commit`.
     Committed {
         /// Number of records that were deleted or compacted.
         done: u32,
     },
-    /// Reports that the sender refused a record that was read under an outdated GC epoch. The receiver must
+    /// Reports that the sender rejected a record that was read under an outdated GC epoch. The receiver must
     /// adopt the sender's GC epoch and read the record again.
     #[serde(rename = "Behind")]
     StaleGcEpoch {
-        /// The slot that this message is about.
+        /// The affected slot (1/256 of the token space).
         slot: u8,
-        /// The current GC epoch of the node that refused the record.
+        /// The current GC epoch of the node that rejected the record.
         gc_epoch: GcEpoch,
     },
 }

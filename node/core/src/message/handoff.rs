@@ -1,4 +1,4 @@
-//! The call by which a node hands off a page of hints, or of records that it no longer owns.
+//! The call by which a node hands off a batch of hints, or of records that it no longer owns.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::{
 /// Maximum number of records in a [`Handoff`].
 pub const HANDOFF_RECORDS_MAX: usize = 256;
 
-/// Asks an owner to merge and sync a page of records, so that the sender may delete its copies.
+/// Asks an owner to merge and sync a batch of records, so that the sender may delete its copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handoff {
     /// The records.

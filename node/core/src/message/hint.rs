@@ -53,10 +53,10 @@ pub struct HintCounts {
     pub by_owner: Vec<(NodeId, HintTotals)>,
 }
 
-/// Requests and answers about hints.
+/// Requests and responses about hints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HintMessage {
-    /// Asks a fallback to keep a record for an owner that is down or silent. The answer is
+    /// Asks a fallback to keep a record for an owner that is down or unresponsive. The response is
     /// [`Message::Replicated`](crate::message::Message::Replicated).
     Store {
         /// The epoch of the sender's cluster configuration.
@@ -73,12 +73,12 @@ pub enum HintMessage {
     /// Asks a node for all hints that it keeps for a key.
     #[serde(rename = "Ask")]
     Fetch(FetchHints),
-    /// The answer to `Ask`.
+    /// The response to `Fetch`.
     #[serde(rename = "Held")]
     Fetched(StoredHints),
     /// Asks a node for the number and size of the hints that it keeps for each owner.
     Count,
-    /// The answer to `Count`.
+    /// The response to `Count`.
     Counted(HintCounts),
 }
 

@@ -16,7 +16,7 @@ pub const QUARANTINE_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of lost ranges in one report, and in one request to accept their loss.
 pub const LOST_RANGES_MAX: usize = 4_096;
 
-/// The progress of a node's scrub, which reads all stored records to find damage.
+/// The progress of a node's scrub, which reads all stored records to find corruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubProgress {
     /// Number of scrub passes that operators have requested.
@@ -35,7 +35,7 @@ pub struct ScrubProgress {
     pub records: u64,
     /// Total size of the records read, in bytes.
     pub bytes: u64,
-    /// Damaged records found.
+    /// Corrupt records found.
     #[serde(rename = "damaged")]
     pub corrupt: u64,
     /// Time since the last pass ended, in milliseconds.
@@ -75,23 +75,23 @@ pub struct DiscardQuarantined {
 /// A request for a node's slow and failed requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskSlow {
-    /// The most requests to report.
+    /// Maximum number of requests to report.
     pub limit: u32,
 }
 
-/// A request to accept a loss. Needs the gate `GAP_REPORTS`.
+/// A request to accept that records are permanently lost. Needs the format gate `GAP_REPORTS`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptLoss {
-    /// The ranges to give up; none to get only the report.
+    /// The token ranges to stop recovering. If empty, the node only reports its losses.
     pub ranges: Vec<LostRange>,
 }
 
-/// Requests and answers about maintenance.
+/// Requests and responses about maintenance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceMessage {
     /// Asks for the progress of the scrub.
     Scrub(AskScrub),
-    /// The answer to `Scrub`.
+    /// The response to `Scrub`.
     Scrubbing(ScrubProgress),
     /// Asks a node to stop or resume serving client requests.
     Drain(Drain),
@@ -109,26 +109,26 @@ pub enum MaintenanceMessage {
     },
     /// Asks for the progress of the compaction that an operator has requested.
     Compact(AskCompaction),
-    /// The answer to `Compact`.
+    /// The response to `Compact`.
     Compacting(Box<CompactionStatus>),
-    /// Asks a node to adopt this transfer share, unless it has a later one.
+    /// Sets the minimum share of the node's time for transfers, unless the node has a newer setting.
     SetShare(TransferShare),
-    /// The answer to `SetShare`: what the node has on disk now.
+    /// The response to `SetShare`: the setting that the node now has on disk.
     #[serde(rename = "ShareIs")]
     CurrentShare(TransferShare),
     /// Asks which credentials have connections to the receiver.
     ListCredentials,
-    /// The answer to `ListCredentials`.
+    /// The response to `ListCredentials`.
     Credentials(Vec<quorate_wire::CredentialUse>),
-    /// Asks where the load of the receiver's clients goes.
+    /// Asks for the receiver's busiest keys, buckets and users, and its largest keys.
     AskTop,
-    /// The answer to `AskTop`.
+    /// The response to `AskTop`.
     Top(Box<TopReport>),
     /// Asks for the receiver's slow and failed requests.
     AskSlow(AskSlow),
-    /// The answer to `AskSlow`.
+    /// The response to `AskSlow`.
     Slow(Vec<SlowRequest>),
-    /// Asks a node to give up the records that it has lost.
+    /// Asks a node to stop trying to recover the records that it has lost.
     AcceptLoss(AcceptLoss),
     /// The response to `AcceptLoss`.
     Losses(LossReport),

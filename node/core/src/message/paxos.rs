@@ -18,14 +18,14 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Returns the round above which a proposer goes on. Only a forged round reaches the limit, which keeps
-    /// the proposer's own rounds from overflowing.
+    /// Returns the round that a proposer must exceed to pre-empt this ballot. The result is capped, so that a
+    /// forged round cannot make the proposer's own rounds overflow.
     pub(crate) fn round_to_beat(self) -> u64 {
         self.round.min(u64::MAX / 2)
     }
 }
 
-/// A voter's answer.
+/// A voter's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vote {
     /// The voter will ignore lower ballots. Contains the value it accepted in the highest ballot so

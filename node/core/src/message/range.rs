@@ -25,26 +25,26 @@ use crate::{
 
 /// A page ends with the row that brings it to this many bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-/// The most records that a node scans for one page of a transfer.
+/// Maximum number of records that a node scans for one page of a transfer.
 pub(crate) const TRANSFER_PAGE_RECORDS: usize = 4_096;
 
 /// Asks for the first rows of a range. The reply is a [`RangePage`] or a [`PageRejection`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRange {
-    /// What the rows are.
+    /// The kind of rows to return.
     pub kind: RangeKind,
-    /// The range.
+    /// The range of store keys to read.
     pub keys: StoreRange,
     /// The order of the rows.
     pub order: ScanOrder,
     /// The maximum number of rows. The receiver may stop earlier.
     pub limit: usize,
-    /// Which changes of the configuration void the page.
+    /// Which changes of the cluster configuration invalidate the read.
     pub fence: EpochFence,
 }
 
 impl ReadRange {
-    /// Returns a read in ascending order, which any change of the configuration voids.
+    /// Returns an ascending read that any change of the cluster configuration invalidates.
     #[must_use]
     pub const fn new(kind: RangeKind, keys: StoreRange, limit: usize) -> Self {
         Self {
@@ -60,16 +60,16 @@ impl ReadRange {
 /// How closely the receiver's configuration must match the ring epoch of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EpochFence {
-    /// Not at all: the sender wants what is on the disk, whoever owns it.
+    /// No check: the sender wants the stored records, whichever nodes own them.
     Off,
-    /// The owners of this token must not have changed since.
+    /// The owners of this token must not have changed since the request's epoch.
     Token(u64),
     /// The epochs must be equal.
     Ring,
 }
 
 impl EpochFence {
-    /// True if a node with `config` may answer a request that was sent in `epoch`.
+    /// True if a node with `config` may serve a request that was sent in `epoch`.
     pub(crate) fn admits(self, config: &ClusterConfig, epoch: RingEpoch) -> bool {
         match self {
             Self::Off => true,
@@ -79,7 +79,7 @@ impl EpochFence {
     }
 }
 
-/// What a range is read for, and so what each [`Row`] has. Tombstones are always rows.
+/// The purpose of a range read, which determines the fields of each [`Row`]. Tombstones are always included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeKind {
     /// For a listing: a bucket's records without their values.
@@ -119,7 +119,7 @@ pub enum RangeKind {
         /// The placements whose records the new owner does not need in this range. They are left out too.
         #[serde(rename = "unwanted")]
         skipped_placements: Vec<Placement>,
-        /// The only bucket to read, for the refill of its gap.
+        /// Restricts the transfer to one bucket, when refetching records lost in a corrupt block.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "only")]
         only_bucket: Option<BucketId>,
@@ -155,16 +155,16 @@ impl RangeKind {
     }
 }
 
-/// The first rows of a range, as one node has them.
+/// One page of the result of a [`ReadRange`], from one node's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangePage {
-    /// In the order of the request.
+    /// The rows, in the requested order.
     pub rows: Vec<Row>,
-    /// The last store key that the page covers; `None` if it covers the whole range. The number of rows
-    /// says nothing about that.
+    /// The last store key that the page covers; `None` if it covers the whole range. A page with few rows
+    /// need not be the last.
     #[serde(rename = "stop")]
     pub last_key: Option<Bytes>,
-    /// What the page has besides its rows.
+    /// Additional data, depending on the [`RangeKind`].
     #[serde(rename = "annex")]
     pub extra: Option<PageExtra>,
 }
@@ -207,11 +207,11 @@ pub struct Row {
     /// The record, in the format of `storage::format`. Empty if it is unreadable.
     #[serde(rename = "r", skip_serializing_if = "Bytes::is_empty")]
     pub record: Bytes,
-    /// A hash of the versions and the version vector. Absent if the copy proves nothing, such as a
-    /// damaged one.
+    /// A hash of the versions and the version vector. `None` if the copy cannot be trusted, for example
+    /// because it is corrupt.
     #[serde(rename = "d", skip_serializing_if = "Option::is_none")]
     pub digest: Option<u64>,
-    /// Of an item: true if it has no value.
+    /// True if the row is a collection item without a live value.
     #[serde(rename = "t", skip_serializing_if = "std::ops::Not::not")]
     pub is_deleted: bool,
     /// True if the node may have lost an earlier state of the key.
@@ -225,33 +225,33 @@ impl Row {
     }
 }
 
-/// What some kinds of pages have besides their rows.
+/// The data that some kinds of range reads return in addition to their rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PageExtra {
     /// The next entries of the node's log.
     Log(LogPage),
-    /// How an inspection went.
+    /// Details of a scan for `verify`.
     Inspection {
         /// The bytes that the node has read from its disk.
         bytes: u64,
-        /// The part of the page that may lack rows, because of damage.
+        /// The part of the page that may lack rows, because of corruption.
         #[serde(rename = "unlisted")]
         unreadable_range: Option<StoreRange>,
     },
-    /// What a new owner needs to merge the rows, and to pace itself.
+    /// The data that a new owner needs to merge the rows and to throttle its transfer.
     Transfer {
-        /// The slots of the range with their GC epochs from before the scan. Initial ones are left out.
+        /// The GC epoch of each slot in the range, taken before the scan. Slots at epoch zero are omitted.
         gc_epochs: Vec<(u8, GcEpoch)>,
         /// The share of its time that the source grants to background work, in thousandths.
         #[serde(rename = "share")]
         time_share: u32,
-        /// What the source may lack in the range. Needs the gate `GAP_REPORTS`.
+        /// The parts of the range in which the source may lack records. Needs the format gate `GAP_REPORTS`.
         #[serde(default, skip_serializing_if = "MissingRanges::is_empty")]
         missing: MissingRanges,
     },
     /// The records that an owner has on disk.
     Digest {
-        /// The hash of each record, or only their sum if that is the expected one.
+        /// The hash of each record, or only the combined digest if it equals the request's `expected`.
         hashes: Vec<u64>,
         /// The share of its time that the owner grants to background work, in thousandths.
         #[serde(rename = "share")]
@@ -262,9 +262,9 @@ pub enum PageExtra {
 /// The records that the source of a transfer may lack although it has acknowledged them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingRanges {
-    /// Its gaps that overlap the requested tokens, in any bucket.
+    /// The token ranges lost to corruption that overlap the requested range, in any bucket.
     pub gaps: Vec<Gap>,
-    /// True if it may lack any record: it is being rebuilt, or the members have not accepted its directory.
+    /// True if any record may be missing: the source is rebuilding, or its directory is not yet accepted.
     pub is_incomplete: bool,
 }
 
@@ -281,7 +281,7 @@ impl MissingRanges {
     }
 }
 
-/// Returns the digest of the records with these hashes. The hashes are keyed, so clients cannot forge a sum.
+/// Combines record hashes into one digest. The hashes are keyed, so clients cannot construct collisions.
 pub(crate) fn page_digest(hashes: impl Iterator<Item = u64>) -> u64 {
     hashes.fold(0, u64::wrapping_add)
 }
@@ -297,20 +297,20 @@ pub struct TransferredRecord {
     pub gc_epoch: GcEpoch,
 }
 
-/// Why a node sends no page. All reasons but `LogTrimmed` may pass.
+/// Why a node rejects a range read. All reasons except `LogTrimmed` may be transient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PageRejection {
-    /// The node reads too many pages of this kind.
+    /// The node has too many range reads of this kind in progress.
     Busy,
     /// The node is being rebuilt, or the members have not accepted its data directory.
     Incomplete,
-    /// The node has lost records of the range with a damaged block.
+    /// The node has lost records of the range in a corrupt block.
     Gap,
     /// The node may not vote on this strong key yet.
     NotVoting,
     /// The node has not built the index.
     IndexBuilding,
-    /// The node has not begun the bucket's log.
+    /// The node has not started the bucket's change log.
     NoLog,
     /// Entries after the requested position of the log are gone.
     LogTrimmed,
@@ -318,7 +318,7 @@ pub enum PageRejection {
     Unreadable(String),
 }
 
-/// Follows the name of the node in an error message.
+/// Formats the reason as a phrase that follows the node's name in an error message.
 impl fmt::Display for PageRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -39,7 +39,7 @@ pub struct RingChangeProgress {
     pub draining: bool,
     /// The progress of the transfers, or else of the cleanup, while they run.
     pub job: Option<JobProgress>,
-    /// The latest transfer share that the node knows.
+    /// The node's latest known setting for the minimum share of time that transfers get.
     pub share: TransferShare,
     /// A health condition of the node that can stall a ring change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,11 +58,11 @@ pub struct RingChangeProgress {
 pub struct TransferStall {
     /// The node from which the transfer pulls.
     pub source: NodeId,
-    /// Why no page is stored.
+    /// Why the transfer is stalled.
     pub cause: StallCause,
 }
 
-/// Why a transfer stores no page.
+/// Why a transfer makes no progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StallCause {
     /// The source is down or partitioned away.
@@ -75,7 +75,7 @@ pub enum StallCause {
     SourceUnreadable,
     /// The source rejects the request for another temporary reason.
     SourceNotReady,
-    /// The page has a corrupt record, or predates a tombstone collection.
+    /// The page has a corrupt record, or was read before the latest tombstone GC.
     InvalidPage,
     /// The receiver rejects the page because of this limit, such as a full disk.
     Limit(Limit),
@@ -85,7 +85,7 @@ pub enum StallCause {
     Throttled,
 }
 
-/// A request that a node answers once it has adopted a cluster configuration.
+/// Asks a node to respond once it has adopted a cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmEpoch {
     /// The epoch of the cluster configuration to wait for.
@@ -112,37 +112,36 @@ pub enum RingMessage {
         /// The cluster configuration.
         value: Bytes,
     },
-    /// A voter's answer to `Prepare` or `Propose`, sent once the vote is durable.
+    /// A voter's response to `Prepare` or `Propose`, sent once the vote is durable.
     Voted {
         /// The epoch of the cluster configuration that the vote is about.
         epoch: RingEpoch,
-        /// The ballot of the `Prepare` or `Propose` that this vote answers.
+        /// The ballot of the `Prepare` or `Propose` that this vote responds to.
         ballot: Ballot,
         /// The vote.
         vote: Vote,
     },
     /// Announces the cluster configuration that was chosen.
     ClusterConfig(Bytes),
-    /// Refuses a request that was sent under a different cluster configuration, and carries the
-    /// refusing node's own. The request was not carried out, or its result does not count.
+    /// Rejects a request that was sent under a different cluster configuration, and carries the
+    /// rejecting node's own. The request was not carried out, or its result does not count.
     #[serde(rename = "Stale")]
     StaleEpoch(Bytes),
     /// Asks for the receiver's cluster configuration.
     #[serde(rename = "Want")]
     FetchConfig,
-    /// Asks the receiver to answer once it has adopted the cluster configuration of this epoch, or
-    /// a later one.
+    /// Asks the receiver to respond once it has adopted the cluster configuration of this or a later epoch.
     Confirm(ConfirmEpoch),
     /// Asks the receiver to mark its data directory, so that only releases that support this cluster version
     /// open it. It is sent only after all nodes have reported that they support the version.
     #[serde(rename = "RaiseDirectory")]
     RaiseDirectoryVersion(ClusterVersion),
-    /// The answer to `ConfirmEpoch` and `RaiseDirectory`.
+    /// The response to `Confirm` and `RaiseDirectoryVersion`.
     Confirmed,
     /// Reports the sender's progress with the current ring change.
     #[serde(rename = "Beat")]
     ProgressReport(RingChangeProgress),
-    /// Asks the receiver to merge these staged ring changes into its own, and to answer with `StagedIs`.
+    /// Asks the receiver to merge these staged ring changes into its own, and to respond with `StagedAck`.
     Staged(Bytes),
     /// Confirms that staged changes are merged and durable, with the hash of the result.
     #[serde(rename = "StagedIs")]

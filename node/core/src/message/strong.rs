@@ -37,14 +37,14 @@ pub enum StrongRequest {
 /// An acceptor's reply to a [`StrongRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrongVote {
-    /// The answer to `Prepare`: the owner has promised the Paxos round, and stored the promise on disk.
+    /// The response to `Prepare`: the owner has promised the Paxos round, and stored the promise on disk.
     Promised {
         /// The state that the owner held when it promised.
         record: Bytes,
         /// The owner's GC epoch for this key.
         gc_epoch: GcEpoch,
     },
-    /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.
+    /// The response to `Accept`: the owner has durably accepted the state, or a later one of the same round.
     Accepted {
         /// The Paxos round of the accepted proposal.
         round: Round,
@@ -52,7 +52,7 @@ pub enum StrongVote {
         /// many proposals.
         n: u64,
     },
-    /// Refuses a `Prepare` or `Accept`, because the owner has promised a higher Paxos round.
+    /// Rejects a `Prepare` or `Accept`, because the owner has promised a higher Paxos round.
     #[serde(rename = "Refused")]
     Rejected {
         /// The higher Paxos round that the owner has promised.
@@ -61,7 +61,7 @@ pub enum StrongVote {
 }
 
 impl StrongVote {
-    /// Builds the `Accepted` answer for a ballot.
+    /// Builds the `Accepted` response for a ballot.
     pub(crate) const fn accepted(Ballot { round, n }: Ballot) -> Self {
         Self::Accepted { round, n }
     }

@@ -1,4 +1,4 @@
-//! Every message has fixed bytes and survives encoding and decoding; malformed bytes are refused.
+//! Tests that messages match their golden bytes and round-trip, and that malformed bytes are rejected.
 
 mod batches;
 mod samples;

@@ -15,7 +15,7 @@ use super::Message;
 pub mod kind {
     /// The first frame of a node that wants to join.
     pub const JOIN: u16 = 231;
-    /// The answer to a `JOIN` frame.
+    /// The response to a `JOIN` frame.
     pub const WELCOME: u16 = 232;
 }
 
@@ -58,7 +58,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, BadMessage> {
     Ok(decode_frame(&parse_single_frame(bytes)?)?)
 }
 
-/// Returns the frame of which the bytes consist.
+/// Parses `bytes` as a frame. Fails unless they contain exactly one valid frame.
 pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
     let mut reader = FrameReader::new();
     reader.feed(bytes.clone());

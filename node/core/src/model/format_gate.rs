@@ -1,4 +1,4 @@
-//! Gates: the changes of format that a node may use only from a certain cluster version on.
+//! Format gates: each gate disables a new wire or disk format until the cluster version supports it.
 //!
 //! This file lists all of them. `node/docs/internals/architecture.md` explains how to add and delete one.
 
@@ -9,7 +9,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {
     min_version: ClusterVersion,
-    /// What users cannot do while the gate is closed, as the subject of a sentence.
+    /// The gated feature, phrased as the subject of the error message "... needs cluster version N".
     feature: &'static str,
 }
 
@@ -49,12 +49,12 @@ impl FormatGate {
     }
 }
 
-/// The field of a progress report that says what its transfers are waiting for.
+/// Gates the field of a progress report that explains why transfers are stalled.
 pub const TRANSFER_STALLS: FormatGate = FormatGate::v3("reporting why a transfer is stalled");
 
-/// The gaps in a page of a transfer, and the call that accepts their loss.
+/// Gates the reporting of lost token ranges in transfers, and the `AcceptLoss` message.
 pub const GAP_REPORTS: FormatGate = FormatGate::v3("accepting a loss through another node");
 
-/// The cause, problem and advice in the error of a forwarded write.
+/// Gates the cause, problem and advice fields in the error response to a forwarded write.
 pub const ERROR_CAUSES: FormatGate =
     FormatGate::v3("reporting the cause of an error to another node");

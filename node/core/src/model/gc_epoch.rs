@@ -1,14 +1,14 @@
 //! The GC epoch: the fencing token that keeps old copies of deleted data from coming back.
 //!
-//! Once a tombstone is collected, nothing in the key's record says that its values were deleted. A copy from
+//! Once a tombstone is purged, nothing in the key's record says that its values were deleted. A copy from
 //! before the delete, in a delayed message or a hint, would look like a new write. Cassandra trusts that no
-//! such copy outlives `gc_grace_seconds`. Here, three rules exclude it, and need no clock:
+//! such copy outlives `gc_grace_seconds`. Here, three rules prevent this, and need no clock:
 //!
 //! 1. A record travels with the GC epoch under which its sender read or created it.
-//! 2. Every member raises its GC epoch, durably, before a tombstone is collected.
-//! 3. A node refuses a record whose GC epoch is below its own. The sender then reads the record again.
+//! 2. Every member raises its GC epoch, durably, before a tombstone is purged.
+//! 3. A node rejects a record whose GC epoch is below its own. The sender then reads the record again.
 //!
-//! A node has one GC epoch for each *slot*, a 256th of the token space, so that a collection disturbs few
+//! A node has one GC epoch for each *slot*, a 256th of the token space, so that a GC round disturbs few
 //! requests. `storage::gc_epochs` stores them, and `maintain::gc` raises them.
 
 use std::fmt;
@@ -16,13 +16,13 @@ use std::fmt;
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-/// Set if a collection has raised the GC epoch; clear if the suspension of a member has.
+/// Set if garbage collection raised the GC epoch; clear if the suspension of a member did.
 const RAISED_BY_GC: u64 = 1 << 31;
 
-/// The fencing token of tombstone collection in one slot. It never falls.
+/// The fencing token for tombstone GC in one slot (1/256 of the token space). It never decreases.
 ///
-/// The upper 32 bits are the ring epoch in which it was raised. After a collection, the lowest 31 bits count
-/// the rounds. After a suspension, they are the ring epoch of the last collection.
+/// The upper 32 bits are the ring epoch in which it was raised. If GC raised it, the lowest 31 bits count the
+/// GC rounds. If a member's suspension did, they hold the ring epoch of the last GC round.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct GcEpoch(u64);
@@ -37,7 +37,7 @@ impl GcEpoch {
         Self(number)
     }
 
-    /// Returns the number. A strong key that is created after a collection counts its versions from it.
+    /// Returns the raw number. A strong key that is created after a GC round numbers its versions from here.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -54,8 +54,8 @@ impl GcEpoch {
         RingEpoch::new(self.0 >> 32)
     }
 
-    /// Returns the ring epoch of the last collection. It tells a node that has left the ring whether its
-    /// records may still be merged.
+    /// Returns the ring epoch of the last GC round. A node that has left the ring uses it to decide whether
+    /// its records may still be merged.
     pub(crate) const fn last_gc_ring_epoch(self) -> RingEpoch {
         if self.0 & RAISED_BY_GC == 0 {
             RingEpoch::new(self.0 & (RAISED_BY_GC - 1))
@@ -64,7 +64,7 @@ impl GcEpoch {
         }
     }
 
-    /// Returns the GC epoch for the next collection, which takes place in `ring`.
+    /// Returns the GC epoch for the next GC round, which runs in ring epoch `ring`.
     pub(crate) fn next(self, ring: RingEpoch) -> Self {
         Self(self.0.saturating_add(1).max(Self::first_in(ring).0) | RAISED_BY_GC)
     }

@@ -1,4 +1,4 @@
-//! A first-in, first-out queue whose items can also leave by a key, such as their owner or their deadline.
+//! A FIFO queue whose items can also be removed by a key, such as their operation or their deadline.
 //!
 //! Thousands of requests may queue for one hot record, and time out one by one. If each searched the queue,
 //! the work under the node's lock would be quadratic. Here each item costs a logarithmic number of steps.
@@ -11,7 +11,7 @@ use std::{
 /// A queue of items `T`, with an index of their keys `K`. Several items may have the same key.
 #[derive(Debug)]
 pub(crate) struct IndexedQueue<K, T> {
-    /// An item before all others. Most queues never have a second one, and so allocate nothing.
+    /// If set, the first item. Stored inline, so that the common single-item queue allocates nothing.
     front: Option<(K, T)>,
     /// The other items, by their position.
     by_position: BTreeMap<i64, (K, T)>,

@@ -1,6 +1,6 @@
-//! JSON objects as checked trees, and merge patches (RFC 7396) on them.
+//! Validated JSON object trees, and merge patches (RFC 7396) on them.
 //!
-//! Only objects are taken apart. Arrays and scalars stay text, so numbers keep their digits.
+//! Only objects are parsed into trees. Arrays and scalars are kept as text, so numbers lose no precision.
 
 mod conflicts;
 mod reader;
@@ -16,5 +16,5 @@ pub use self::{
     tree::{Json, Object, content_type, count_fields, merge_patch, pointer, render, write_name},
 };
 
-/// Merges can make a document outgrow its limits. A put may write back this many times the fields.
+/// A put may exceed the field limit by this factor, to write back a document that has grown through merges.
 pub const OVERSIZE_FACTOR: u8 = 4;

@@ -10,8 +10,8 @@ use quorate_ring::NodeId;
 use quorate_wire::name;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
-/// A longer key from a peer or from the disk is malformed; the engine would panic at a very long one. No
-/// client can make such a key, and each store key that contains a shorter one is within the store's limit.
+/// Longer keys from a peer or the disk are rejected as malformed, because a very long one would make the
+/// engine panic. Clients cannot reach this limit, and it keeps all store keys within the engine's limit.
 const RECORD_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Identifies a bucket for ever. The name of a dropped bucket may be reused, its id may not.
@@ -19,8 +19,7 @@ const RECORD_KEY_BYTES_MAX: usize = 16 << 10;
 pub struct BucketId(pub u64);
 
 impl BucketId {
-    /// This bit is set in the id of a sorted bucket, so that a record's key can be read without the
-    /// catalogue.
+    /// Set in the id of a sorted bucket, so that a record key can be parsed without looking up its bucket.
     pub const SORTED: u64 = 1 << 52;
 
     /// True if the bucket's keys are collections of items.
@@ -30,9 +29,9 @@ impl BucketId {
     }
 }
 
-/// Names one record, on every node. Record keys are ordered as their records are in the store.
+/// Identifies a record throughout the cluster. Record keys sort in the same order as in the store.
 ///
-/// A message with an unknown part in a record key is refused, because it may mean another record.
+/// Deserialization rejects unknown fields, because ignoring one could address the wrong record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecordKey {
@@ -125,7 +124,7 @@ impl RecordKey {
         Some((NodeId::new(u64::from_be_bytes(*owner)), key))
     }
 
-    /// Returns a copy that keeps no larger buffer in memory, such as a page of a scan.
+    /// Copies the key bytes, so that the result does not pin a larger buffer such as a scan result.
     #[must_use]
     pub(crate) fn deep_copy(&self) -> Self {
         Self::new(self.token, self.bucket, Bytes::copy_from_slice(&self.key))
@@ -142,7 +141,7 @@ impl RecordKey {
     }
 }
 
-/// Names the record in a message, after the word "key".
+/// Formats the key for error messages, where it follows the word "key".
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |bytes: &[u8]| match std::str::from_utf8(bytes) {
@@ -164,8 +163,8 @@ pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// Returns the lowest store key above all that begin with `prefix`. Empty, which stands for the end of a
-/// table, if there is none.
+/// Returns the lowest store key above all keys that begin with `prefix`. If there is none, returns the empty
+/// key, which stands for the end of the table.
 #[must_use]
 pub fn prefix_upper_bound(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {

@@ -1,13 +1,13 @@
 //! Defines every limit of a node.
 //!
-//! A refusal reports the name of the limit it met, given here in parentheses, so that an operator
-//! can find it. The server derives the limits that concern memory from the setting `memory`.
+//! A rejection reports the name of the exceeded limit, given here in parentheses, so that an operator can
+//! look it up. The server derives the memory limits from the setting `memory`.
 
 use std::time::Duration;
 
 use quorate_wire::frame::VALUE_BYTES_MAX;
 
-/// By how many bytes a write may make a record larger than [`Limits::siblings_bytes`] (`record_bytes`).
+/// Allowance for metadata: a record may exceed [`Limits::siblings_bytes`] by this much (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
 /// Limits and timeouts of one node.
@@ -16,8 +16,8 @@ pub struct Limits {
     /// Client requests in progress (`requests_in_flight`). Beyond a few thousand, more concurrency
     /// only adds latency.
     pub requests_max: usize,
-    /// Bytes of the client writes in progress, and of the large records that gets have read
-    /// (`request_bytes_in_flight`). One read may pass this by its own records, so that any can be read.
+    /// Bytes held by client writes in progress and by large records that gets have read
+    /// (`request_bytes_in_flight`). One read may exceed the limit, so that no record is too large to read.
     pub request_bytes_max: usize,
     /// Keys with work in progress at this replica (`replica_keys`). Bounds the memory that peers
     /// can occupy.
@@ -29,8 +29,8 @@ pub struct Limits {
     pub cache_bytes_max: usize,
     /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
     pub key_queue_max: usize,
-    /// Store writes of one key in flight, beyond which its puts wait and share a write. A full disk may
-    /// refuse any write, so each new one must allow for all those before it. This bounds that work.
+    /// In-flight store writes per key; further puts wait and share one write. A full disk may reject any
+    /// write, so each new write must handle the failure of all earlier ones. This limit bounds that work.
     pub key_writes_max: usize,
     /// Read repairs in progress (`repairs`). Beyond that, the repair is left to the key's next read.
     pub repairs_max: usize,
@@ -39,63 +39,64 @@ pub struct Limits {
     pub hint_bytes_max: usize,
     /// Hints kept for other replicas (`hint_bytes`). Each needs about 250 bytes of memory.
     pub hints_max: usize,
-    /// Recoveries of damaged records in progress (`recoveries`).
+    /// Recoveries of corrupt records in progress (`recoveries`).
     pub recoveries_max: usize,
-    /// Damaged records being tracked (`damages`). Beyond that, the oldest is dropped, and found
+    /// Corrupt records being tracked (`damages`). Beyond that, the oldest is dropped, and found
     /// again when its key is next accessed.
     pub corrupt_records_max: usize,
-    /// Pages that this node reads at once for listings (`scans`), and for transfers (`transfer_reads`).
+    /// Concurrent range reads on this node for listings (`scans`), and for transfers (`transfer_reads`).
     pub scans_max: usize,
-    /// A page of a transfer ends with the record that brings it to this many bytes. A node holds up to 64.
+    /// A transfer page ends once it reaches this many bytes. A node buffers up to 64 pages.
     pub transfer_page_bytes: usize,
     /// Records that a replica reads for one page of a key listing. Reading more would outlast the
     /// coordinator's timeout.
     pub listing_records_max: usize,
-    /// Bytes that a replica reads for one answer to a listing. A few large values take as long as
+    /// Bytes that a replica reads for one response to a listing. A few large values take as long as
     /// many small ones.
     pub listing_bytes_max: usize,
-    /// Records that a query examines for one page, and deleted or expired keys that a listing passes. Then
-    /// it returns a cursor, even with no item.
+    /// Records that a query examines per page, and deleted or expired keys that a listing skips per page. At
+    /// the limit, the request returns a cursor, even if the page is empty.
     pub query_records_max: usize,
-    /// Records that a query asks of an owner at once.
+    /// Records that a query fetches from an owner in one request.
     pub query_fetch_max: usize,
-    /// Pages that this node reads at once for queries (`queries`), and for feeds (`log_reads`).
+    /// Concurrent range reads on this node for queries (`queries`), and for feeds (`log_reads`).
     pub queries_max: usize,
-    /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks. It is
-    /// also the mean length of the sections of a collection.
+    /// Records per subrange. Anti-entropy compares a Merkle leaf with many keys by the hashes of its
+    /// subranges. This is also the mean number of items in a section of a collection.
     pub subrange_records: usize,
     /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
     /// replicas, the default gives each node between 2^16 and 2^20 leaves.
     pub tree_depth_thresholds: [u32; 2],
-    /// How many of its last increments a shard of a counter lists, to recognise their retries.
+    /// Number of recent increments that each counter shard remembers, to deduplicate retries.
     pub recent_increments: usize,
-    /// Shards of one node in one counter. That node then refuses increments that need another.
+    /// Shards per node in one counter. At the limit, the node rejects increments that need a new shard.
     pub counter_shards_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
-    /// Those of them that read at once. The others queue.
+    /// Waiting requests that may read concurrently. The others are queued.
     pub waiter_reads_max: usize,
-    /// Operations of all nodes that this node rings at its next change.
+    /// Subscriptions to changes of this node's records, from all nodes together.
     pub watchers_max: usize,
     /// Bytes of the logs of all feeds. Beyond that, the largest log loses its oldest entries.
     pub feed_bytes_max: usize,
-    /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
+    /// If a record's values exceed this many bytes, a replica may leave them out of its response to a
     /// digest read. A read of several replicas sends one full read, and digest reads to the others.
     pub digest_threshold: u32,
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
-    /// refused. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
+    /// rejected. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
     pub siblings_bytes_max: usize,
     /// A cluster is *large* if a member has more peers than this.
     pub small_cluster_peers: usize,
     /// The longest timeout that a client may set for a request.
     pub timeout_max: Duration,
-    /// The shortest time after which a silent replica counts as slow and a read may be hedged.
+    /// The minimum wait for a replica's response before a read may be hedged.
     pub hedge_min: Duration,
     /// Lower bound of the adaptive timeout for each replica.
     pub replica_timeout_min: Duration,
     /// Upper bound of the adaptive timeout for each replica.
     pub replica_timeout_max: Duration,
-    /// A node that has joined but is not in the ring is forgotten if no node has heard from it for this long.
+    /// A node that has joined but is not in the ring is forgotten once it has been unresponsive for this
+    /// long.
     pub pending_member_ttl: Duration,
     /// How long a starting node waits for the other members to accept its data directory before it
     /// serves without them.
@@ -103,7 +104,7 @@ pub struct Limits {
     /// How long a draining node still serves requests, so that load balancers can notice first that
     /// it is not ready.
     pub drain_grace: Duration,
-    /// How long `cluster status` waits for a silent node.
+    /// How long `cluster status` waits for an unresponsive node.
     pub status_wait: Duration,
     /// The approximate time between two comparisons of the same replicas. A difference, or a replica
     /// that comes back, brings the next one forward.
@@ -125,8 +126,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns how many jobs make a *slice*: those that a caller submits to the replica at once. More would
-    /// hold the node's lock for too long, or crowd out other callers.
+    /// Returns the size of a *slice*: the jobs that a caller submits to the local replica together. Larger
+    /// slices would hold the node's lock for too long, or starve other callers.
     #[must_use]
     pub fn keys_per_slice(&self) -> usize {
         (self.replica_keys_max / 8).clamp(1, 256)

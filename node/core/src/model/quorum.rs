@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 pub use self::threshold::{BucketDefaults, QuorumSettings, Threshold};
 use crate::model::versions::mode;
 
-/// A few nodes, such as the owners of a key.
+/// A short list of nodes, such as the owners of a key.
 pub type Nodes = SmallVec<[NodeId; 4]>;
 
 /// The owners of a key, and how many of them must agree.
@@ -31,9 +31,9 @@ pub struct Quorum {
     /// During a ring change, the key's owners in the ring that does not serve reads. Empty unless
     /// the quorum must be met in both rings.
     joint_owners: Nodes,
-    /// The threshold among `joint_owners`. While n changes, each ring has its own settings.
+    /// The threshold among `joint_owners`. While a bucket's N changes, each ring has its own settings.
     joint_threshold: Threshold,
-    /// Never empty. The first is among `owners`.
+    /// One group per site and ring. Never empty; the first group is part of `owners`.
     groups: SmallVec<[VoterGroup; 2]>,
 }
 
@@ -141,7 +141,7 @@ impl Quorum {
         )
     }
 
-    /// Returns the quorum of a bucket's keys for the clients of a site, if they ask for no further site.
+    /// Returns the quorum for a request from `site` that does not ask for any additional site.
     #[must_use]
     pub fn for_site(
         threshold: Threshold,
@@ -405,14 +405,14 @@ pub struct Shortfall<'a> {
     pub of_primaries: bool,
 }
 
-/// Some owners that must reach the threshold by themselves: those of one site, in one ring.
+/// The owners of one site in one ring. Each such group must reach the threshold on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct VoterGroup {
     /// True if the nodes are among `Quorum::joint_owners`, and not among `Quorum::owners`.
     in_other_ring: bool,
-    /// Where the nodes begin there, and where they end.
+    /// The group's start and end (exclusive) in `Quorum::owners` or `Quorum::joint_owners`.
     index_range: (u16, u16),
-    /// The number of replicas that the placement asks for.
+    /// The configured number of replicas, which may exceed the number of nodes in the group.
     replicas: u8,
 }
 

@@ -1,4 +1,4 @@
-//! Decides which writes a replica knows, which of them are live, and who may create a new version.
+//! Causality tracking: which writes a replica has seen, which are live, and how new versions are numbered.
 //!
 //! The state of a key is one [`VersionSet`]: the live versions by [`Dot`], and one [`VersionVector`] over
 //! everything seen. A merge of two version sets ([`VersionSet::merge`]) drops a version only if the
@@ -8,17 +8,16 @@
 //! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
 //! replica.
 //!
-//! An [`Actor`] is the id of an entry in a version vector: a node and an *actor epoch*. To *mint* is to give
-//! a new version its dot.
+//! An [`Actor`] is the id of an entry in a version vector: a node and an *actor epoch*.
 //!
 //! What a write and a merge do depends on the bucket's [`mode`].
 //!
 //! The design follows "Dotted Version Vectors" (Preguiça, Baquero, Almeida, Fonte, Gonçalves) and
 //! the epoch actors of Riak.
 //!
-//! Not decided here: where copies live, when they are durable, what the time is, who may write.
-//! Time is used for display, for expiry, and to forget old operation ids. It never orders versions,
-//! except in buckets where the last write wins ([`HlcTimestamp`]).
+//! Replica placement, durability, clocks and authorization are handled elsewhere. Time is used for display,
+//! for expiry, and to forget old operation ids. It never orders versions, except in last-write-wins buckets
+//! ([`HlcTimestamp`]).
 
 pub mod actor_rules;
 pub(crate) mod codec;

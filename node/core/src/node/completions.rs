@@ -1,7 +1,7 @@
-//! Routes the store's completions to the parts that have issued the commands.
+//! Routes the store's completions to the components that issued the commands.
 //!
-//! The outbox remembers a [`ScanPurpose`] for each scan, and a [`Continuation`] for each write of the node's own
-//! state. Any other write is the replica's.
+//! The outbox records a [`ScanPurpose`] for each scan, and a [`Continuation`] for each write of the node's
+//! own state. All other writes belong to the replica.
 
 use bytes::Bytes;
 use quorate_wire::Limit;
@@ -117,7 +117,7 @@ impl Components {
         }
     }
 
-    /// Handles a write that a full disk has refused. Nothing of it was applied.
+    /// Handles a write that was rejected because the disk is full. No part of it was applied.
     fn on_write_rejected(&mut self, shared: &mut SharedState, io_id: IoId) {
         shared.out.event(Event::Rejected {
             limit: Limit::DiskFull,
@@ -148,7 +148,7 @@ impl Components {
         }
     }
 
-    /// Passes a scanned page of the store to the part that requested the scan.
+    /// Passes a page of scan results to the component that requested the scan.
     fn route_page(
         &mut self,
         shared: &mut SharedState,
@@ -222,14 +222,14 @@ impl Components {
         self.reports.report_soon(shared.cluster.now.mono);
     }
 
-    /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
+    /// Records the gaps of the store: token ranges in which corrupt blocks were dropped.
     pub(super) fn record_gaps(&mut self, shared: &mut SharedState, gaps: Vec<Gap>) {
         let known = shared.cluster.gaps.len();
         for gap in gaps {
             if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
                 shared.cluster.gaps.insert(at, gap);
                 shared.replica.non_voting_gaps.push(gap);
-                // Once is enough for all gaps of one report.
+                // Notify the replica only for the first new gap in this call.
                 if shared.cluster.gaps.len() == known + 1 {
                     shared.replica.on_gap_opened(shared.out.io_id_counter());
                 }

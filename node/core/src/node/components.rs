@@ -1,7 +1,7 @@
-//! The parts of a node: one state machine for each protocol.
+//! The components of a node: one state machine for each protocol.
 //!
-//! No part holds a reference to another. If several must react to one input, the files beside this one
-//! decide their order, and lend one part to another for the call.
+//! No component holds a reference to another. If several must react to one input, the other modules of `node`
+//! call them in order, passing one component to another where needed.
 
 use std::time::Duration;
 
@@ -37,33 +37,32 @@ use crate::{
 /// The time between two sweeps for expired entries.
 pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The state machines of a node. What they all use is in `Shared`.
+/// The state machines of a node. Their common state is in `SharedState`.
 #[derive(Debug)]
 pub(crate) struct Components {
-    /// The requests that this node coordinates, and its own work that waits for peers.
+    /// The requests that this node coordinates, and its background operations that wait for peers.
     pub(crate) operations: Operations,
     /// Serves ranges of this node's store, page by page.
     pub(crate) range_server: RangeServer,
     pub(crate) indexes: Indexes,
-    /// When each derived table goes on with its background work.
+    /// When each derived table next runs its background work.
     pub(crate) derived_schedule: MaintenanceSchedule,
     #[cfg(test)]
     pub(crate) test_table: Option<Box<dyn DerivedTable>>,
     /// The change logs that feeds read.
     pub(crate) feed_logs: FeedLogs,
-    /// Who waits for the next change of a record on this node.
+    /// Subscriptions to the next change of a record on this node.
     pub(crate) watchers: Watchers,
     /// Recognises duplicates of forwarded writes.
     pub(crate) forward_dedup: ForwardDedup,
-    /// Hinted handoff.
     pub(crate) hints: HintedHandoff,
     pub(crate) anti_entropy: AntiEntropy,
-    /// How far the other sites may be behind.
+    /// The replication lag to each other site.
     pub(crate) site_lags: SiteLags,
-    /// Removes expired values, and finds the candidates of `gc`.
+    /// Removes expired values, and finds the candidates for tombstone GC.
     pub(crate) expiry: Expiry,
     pub(crate) gc: TombstoneGc,
-    /// The life cycle of the data directory, which the members may refuse as outdated.
+    /// The life cycle of the data directory, which the members may reject as outdated.
     pub(crate) directory: DirectoryState,
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: Agreement,
@@ -125,7 +124,7 @@ impl Components {
         }
     }
 
-    /// The list of derived tables.
+    /// Returns the tables derived from the records, such as Merkle trees, indexes and feed logs.
     pub(crate) fn derived_tables(&mut self) -> DerivedTables<'_> {
         let tables: [&mut dyn DerivedTable; _] = [
             &mut self.anti_entropy.forest,

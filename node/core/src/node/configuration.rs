@@ -1,6 +1,6 @@
-//! Tells the parts of a new cluster configuration, or a new GC epoch.
+//! Notifies the components of a new cluster configuration or GC epoch.
 //!
-//! Nearly every part reacts to a configuration, and safety depends on their order. Each step says why.
+//! Nearly every component reacts to a new configuration, and safety depends on the order of the calls.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use crate::{
 };
 
 impl Components {
-    /// Puts a cluster configuration into force, after it has been stored.
+    /// Applies a cluster configuration, after it has been stored.
     pub(super) fn adopt_config(&mut self, shared: &mut SharedState, config: &Arc<ClusterConfig>) {
-        // Several configurations may be written at once. Never go back to an older one.
+        // Several configuration writes may be in flight. Never go back to an older configuration.
         if config.epoch <= shared.cluster.config.epoch {
             return;
         }
@@ -67,7 +67,7 @@ impl Components {
         });
         resolve_pending_changes(&mut shared.cx(), &mut self.operations, config);
         self.propose_waiting_change(&mut shared.cx());
-        // Replan before repeating the refused requests, so that the repeats go to the new owners.
+        // Replan before resending the requests rejected for a stale epoch, so they go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());
         self.operations.on_config_changed(&mut shared.cx());
         for (from, id) in self.fencing.take_rejected() {
@@ -83,8 +83,8 @@ impl Components {
         self.start_due_work(&mut shared.cx());
     }
 
-    /// Handles a rise of the GC epoch in these slots of the key space. Records read earlier would be refused,
-    /// so drops their read repairs and makes operations reread.
+    /// Handles a raised GC epoch in these slots of the token space. Replicas would reject records read before
+    /// the raise, so this cancels their read repairs and makes operations read them again.
     pub(super) fn on_gc_epoch_raised(
         &mut self,
         shared: &mut SharedState,

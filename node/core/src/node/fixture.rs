@@ -1,7 +1,7 @@
-//! One node for unit tests: the test plays its peers, its disk and its clock.
+//! A single node for unit tests, with its peers, disk and clock controlled by the test.
 //!
-//! The peers are up, register the node, and answer nothing else by themselves. The disk completes
-//! each write, unless the test holds it back. [`shared`] serves to test one component without the node.
+//! The peers are up and accept the node's registration; the test must supply their other responses. The disk
+//! completes each write unless the test delays it. Use [`shared`] to test a component without a node.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -76,7 +76,7 @@ pub(crate) struct Fixture {
     disk: BTreeMap<(Table, Bytes), Bytes>,
     /// Completions that the simulated disk withholds until the test releases them.
     pub(crate) held_completions: Option<VecDeque<Completion>>,
-    /// True while the disk has no room for a write.
+    /// True to fail all writes with a full disk.
     pub(crate) is_disk_full: bool,
     /// How many records of each bucket the scans have returned.
     pub(crate) scanned: BTreeMap<BucketId, usize>,
@@ -84,20 +84,20 @@ pub(crate) struct Fixture {
     pub(crate) holds_reads: bool,
     /// True while scans of records fail.
     pub(crate) fails_scans: bool,
-    /// The store commands so far, if the test wants them.
+    /// Records all store commands, if set to `Some`.
     pub(crate) store_log: Option<Vec<Command>>,
-    /// Peers that are down, and answer nothing.
+    /// Peers that are down and do not respond.
     down: BTreeSet<NodeId>,
     /// How often the test has restarted the stopped peers.
     peer_restarts: u64,
     pub(crate) events: Vec<Event>,
-    /// Messages of the node that the test has not taken yet.
+    /// Messages that the node has sent and the test has not consumed yet.
     pub(crate) sent: VecDeque<(NodeId, Message)>,
     replies: BTreeMap<u64, Response>,
     request_count: u64,
-    /// The verdict that the simulated peers give on the node's data directory; `None` if they do not answer.
+    /// The simulated peers' verdict on the node's data directory; `None` if they do not respond.
     pub(crate) directory_verdict: Option<DirectoryVerdict>,
-    /// The epoch that the peers report when they answer an announcement.
+    /// The epoch that the peers report when they respond to an announcement.
     pub(crate) peers_epoch: RingEpoch,
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn shared(members: usize) -> SharedState {
     SharedState::new(&options(members), START).expect("there is no stored catalogue")
 }
 
-/// The address of a key in the default bucket.
+/// Returns the record key of `key` in the default bucket.
 pub(crate) fn record_key(cluster: &Cluster, key: &str) -> RecordKey {
     let bucket = cluster.catalogue.find("default").expect("it always exists");
     let key = Bytes::copy_from_slice(key.as_bytes());
@@ -167,8 +167,7 @@ pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
     messages.collect()
 }
 
-/// The configuration after `config`, in which these nodes are the members of the ring, and no data
-/// is moving any more.
+/// Returns the configuration that results from a completed ring change to these members.
 pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let uuid = |_| NodeUuid::ANY;
     moving_config(config, members)
@@ -322,8 +321,8 @@ impl Fixture {
         self.drain_outputs();
     }
 
-    /// Makes the peers answer each of the node's range transfer requests with these records, until
-    /// it sends no more. Returns which token ranges were requested, and from whom.
+    /// Responds to the node's transfer requests with these records, until it sends no more. Returns the
+    /// source and the token range of each request.
     pub(crate) fn serve_transfers(
         &mut self,
         records: &[Row],
@@ -346,7 +345,7 @@ impl Fixture {
         }
     }
 
-    /// The configuration in force.
+    /// Returns the node's current cluster configuration.
     pub(crate) fn config(&self) -> ClusterConfig {
         ClusterConfig::clone(self.node.view().config())
     }
@@ -364,7 +363,7 @@ impl Fixture {
         self.node.shared.cluster.heartbeats.mark_unreachable(peer);
         let witness = node(if peer == node(2) { 3 } else { 2 });
         let row = self.gossip_update(peer);
-        // Raise the incarnation: otherwise gossip would only suspect a peer that it has just heard from.
+        // Raise the incarnation: otherwise gossip would only suspect a peer with such recent contact.
         let down = MemberUpdate {
             state: MemberState::Down,
             incarnation: row.incarnation + 1,
@@ -445,7 +444,7 @@ impl Fixture {
                 let Some(directory_verdict) = self.directory_verdict else {
                     return;
                 };
-                // A refused data directory gets a new UUID, so the peers see it as another data directory.
+                // A rejected data directory gets a new UUID, so the peers see it as another data directory.
                 let directory_verdict = match process.uuid {
                     OWN_UUID => directory_verdict,
                     _ => DirectoryVerdict::AcceptedReplacement,
@@ -501,7 +500,7 @@ impl Fixture {
         }
     }
 
-    /// Puts these bytes on the disk as the record of a key, without the knowledge of the node.
+    /// Writes raw bytes to the disk as the record of a key, bypassing the node.
     pub(crate) fn store_raw(&mut self, key: &str, record: Bytes) {
         let record_key = self.record_key(key);
         let at = (Table::Objects, record_key.store_key());
@@ -513,7 +512,7 @@ impl Fixture {
         self.read(Table::Objects, &self.record_key(key).store_key())
     }
 
-    /// Returns a value of the simulated disk. A record comes with its pieces.
+    /// Reads a value from the simulated disk, reassembling a record from its chunks.
     pub(crate) fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         let get = |table, key: &[u8]| self.disk.get(&(table, key.to_vec().into())).cloned();
         let value = get(table, key)?;
@@ -604,7 +603,7 @@ impl Fixture {
         self.request(request.with_timeout(5_000))
     }
 
-    /// The answer to a request, if there is one.
+    /// Returns the response to a request, if there is one.
     pub(crate) fn reply(&self, request: u64) -> Option<&Response> {
         self.replies.get(&request)
     }
@@ -626,7 +625,7 @@ impl Fixture {
     pub(crate) fn expect_ring_status(&self, request: u64) -> &RingStatus {
         match self.reply(request) {
             Some(Response::RingChange(response)) => response,
-            other => panic!("no answer about the ring: {other:?}"),
+            other => panic!("not a ring status: {other:?}"),
         }
     }
 
@@ -714,7 +713,7 @@ impl Fixture {
         self.key_with(|_, owners| owners.contains(&node(1)) == owned)
     }
 
-    /// A key whose address and owners meet a condition.
+    /// Returns a key whose record key and owners satisfy `meets`.
     pub(crate) fn key_with(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
         let cluster = &self.node.shared.cluster;
         let mut keys = (0..100_000).map(|number| format!("key-{number}"));

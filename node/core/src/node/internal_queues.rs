@@ -1,6 +1,6 @@
-//! Runs an input to completion: passes the work that the parts have queued for each other.
+//! Runs an input to completion by delivering the work that components have queued for each other.
 //!
-//! No part calls another one back. So each finishes its step before it sees what that step has caused.
+//! Queues replace callbacks, so a component always finishes its step before it sees the step's effects.
 
 use quorate_gossip::{Event as MemberEvent, MemberState};
 use quorate_wire::Limit;
@@ -25,22 +25,21 @@ use crate::{
 };
 
 impl Components {
-    /// Passes queued work between the parts of the node until every queue is empty.
+    /// Passes queued work between the node's components until every queue is empty.
     ///
     /// The queues are not merged, because they have priorities. After each item the loop starts
     /// again with the first queue:
     ///
-    /// 1. Changes of records update the derived tables first, because
-    /// 2. each store command of the replica carries their new rows, such as the sum of its Merkle leaf.
-    /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
-    ///    acknowledged.
-    /// 4. Results of replica jobs become answers to peers, or
-    /// 5. notices for operations.
-    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
+    /// 1. Record changes update the derived tables.
+    /// 2. The replica's store commands are issued, with the resulting rows, such as Merkle leaf hashes.
+    /// 3. Urgent events, such as the start of a quarantine, take effect before any result is acknowledged.
+    /// 4. Results of replica jobs become responses to peers or notices for operations.
+    /// 5. Notices are delivered to operations.
+    /// 6. Loopback messages are delivered after 4 and 5, as a peer's message would be.
     /// 7. Other events start follow-up work, such as the next transfer.
-    /// 8. Damaged records start their recovery.
-    /// 9. Gossip's messages and events leave.
-    /// 10. Queued waiters get the permits that have become free.
+    /// 8. Recovery starts for corrupt records.
+    /// 9. Gossip messages and events are sent.
+    /// 10. Queued waiters get the read permits that have become free.
     ///
     /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
     /// new work, and is fixed so that runs are repeatable.
@@ -97,7 +96,7 @@ impl Components {
         }
     }
 
-    /// Tells the parts that the store has written a record or a hint.
+    /// Notifies the components that the store has written a record or a hint.
     fn on_record_changed(&mut self, shared: &mut SharedState, change: &RecordChange) {
         if change.location.is_hint() {
             self.hints.on_hints_changed(shared.cluster.now.mono);
@@ -111,7 +110,7 @@ impl Components {
         }
     }
 
-    /// Passes the result of a local replica job to the part that submitted the job.
+    /// Passes the result of a local replica job to the component that submitted the job.
     fn route_job_result(
         &mut self,
         shared: &mut SharedState,
@@ -123,7 +122,7 @@ impl Components {
         let is_stored = matches!(done, JobResult::Stored { .. } | JobResult::Strong(_));
         let cx = &mut shared.cx();
         // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
-        // `is_fenced` even if the write failed, because the call also stops tracking the write.
+        // `is_write_fenced` even if the write failed, because the call also stops tracking the write.
         if let Some((node, id)) = caller.peer_awaiting_ack()
             && self.fencing.is_write_fenced(cx, node, id, record_key)
             && is_stored
@@ -172,7 +171,7 @@ impl Components {
         }
     }
 
-    /// Passes an event from one part of the node to the parts that must act on it.
+    /// Passes an event from one component to the components that must act on it.
     fn route_internal_event(&mut self, shared: &mut SharedState, event: InternalEvent) {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
@@ -248,7 +247,7 @@ impl Components {
         }
     }
 
-    /// Sends gossip, or tells the parts that a member has changed its state.
+    /// Sends a gossip message, or notifies the components that a member's state has changed.
     fn route_gossip(&mut self, shared: &mut SharedState, output: quorate_gossip::Output) {
         match output {
             quorate_gossip::Output::Send { to, message } => {
@@ -260,7 +259,7 @@ impl Components {
                     shared.cluster.set_draining(update.node, false);
                     self.hints.on_peer_up(&mut shared.cx(), update.node);
                 }
-                // All nodes hear when a slow peer refutes a suspicion. Their handshakes would make it slower.
+                // Not every node may contact a slow peer that recovers: the handshakes would overload it.
                 if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node)
                 {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);

@@ -1,4 +1,4 @@
-//! Routes each message of a peer to the part that handles it.
+//! Routes each message from a peer to the component that handles it.
 //!
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
@@ -34,11 +34,10 @@ use crate::{
 };
 
 impl Components {
-    /// Routes a peer's message to the part that handles it. Drops the message if it would read
-    /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
-    /// was sent under another cluster configuration.
+    /// Routes a peer's message to its component. Drops the message if it would read records that are being
+    /// quarantined. Rejects or postpones it if it was sent under another cluster configuration.
     pub(super) fn receive(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
-        // A relayed or postponed message may be of a node that has been barred since.
+        // The sender of a relayed or postponed message may have lost its admission in the meantime.
         if shared.cluster.is_unadmitted(from) && from != shared.cluster.me {
             return;
         }
@@ -113,7 +112,7 @@ impl Components {
             Message::StaleIndexEntries { entries } => delete_stale_entries(cx, entries),
             Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
             Message::Status { id } => self.report_status(shared, from, id),
-            // The server takes out Redis notes and load reports before. `receive` has opened a relay.
+            // Handled earlier: Redis messages and load reports by the server, and relays by `receive`.
             Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
             Message::Tree { id, body } => self.route_merkle_message(cx, from, id, body),
             Message::Handoff { id, request, .. } => {
@@ -154,7 +153,7 @@ impl Components {
         }
     }
 
-    /// Routes a replica's verdict to its read repair, which is not an operation, or else to its write.
+    /// Routes a replica's write acknowledgement to the read repair or the operation that awaits it.
     fn route_verdict(
         &mut self,
         shared: &mut SharedState,
@@ -173,7 +172,6 @@ impl Components {
         }
     }
 
-    /// Routes a message about Merkle trees.
     fn route_merkle_message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -202,7 +200,7 @@ impl Components {
         shared.out.send(to, TrafficClass::Control, report);
     }
 
-    /// Answers a maintenance request about this node, or routes a maintenance answer to its operation.
+    /// Responds to a maintenance request about this node, or routes a maintenance response to its operation.
     fn route_maintenance(
         &mut self,
         shared: &mut SharedState,

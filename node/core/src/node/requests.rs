@@ -1,6 +1,6 @@
-//! Admits a client's request, checks its rights, and routes it to the part that serves it.
+//! Admits and authorizes a client's request, and routes it to the component that serves it.
 //!
-//! Gets, puts and all other requests for data go on in `serve::dispatch`.
+//! Gets, puts and all other data requests are passed to `serve::dispatch`.
 
 use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
 
@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl Components {
-    /// Starts a request, or replies with its refusal.
+    /// Starts a request, or replies with an error if it is rejected.
     pub(super) fn handle_request(
         &mut self,
         shared: &mut SharedState,
@@ -44,7 +44,7 @@ impl Components {
         }
     }
 
-    /// Routes a client's request to the part that serves it.
+    /// Authorizes a client's request, and routes it to the component that serves it.
     fn route_request(
         &mut self,
         shared: &mut SharedState,

@@ -1,4 +1,4 @@
-//! Connects agreement on the configuration, the members' reports, and the movement of data.
+//! Coordinates the components of a ring change: consensus, progress reports and data transfers.
 //!
 //! A ring change is a cycle: an adopted configuration starts transfers, their progress is reported, and the
 //! reports lead to the proposal of the next configuration.
@@ -25,8 +25,7 @@ use crate::{
 };
 
 impl Components {
-    /// Starts the transfers, the cleanup, the rebuild or the next phase of a ring change, wherever
-    /// their conditions hold.
+    /// Starts any transfer, cleanup, rebuild or next ring change phase whose preconditions are met.
     pub(super) fn start_due_work(&mut self, cx: &mut Cx<'_>) {
         for ready in self.polling.take_ready(cx, &self.reports) {
             let result = self.run_ring_command(cx, ready.origin, &ready.principal, &ready.request);
@@ -187,7 +186,7 @@ impl Components {
             }
             RingMessage::FetchConfig => cx.send_config(from),
             RingMessage::ProgressReport(progress) => {
-                // A report with an id is a poll. The first report of an epoch is answered anyway.
+                // A nonzero id requests our report. `on_report` responds to a peer's first one in an epoch.
                 if id != RpcId(0) && self.reports.latest_from(from).is_some() {
                     self.send_progress(cx, from);
                 }
@@ -196,7 +195,7 @@ impl Components {
             RingMessage::Staged(bytes) => self.staging.merge(cx, from, id, &bytes),
             RingMessage::StagedAck(_) | RingMessage::Confirmed => {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
-                // The last confirmation of a load or of an upgrade is followed by another change.
+                // The last confirmation of a bulk load or an upgrade triggers another configuration change.
                 operations.register_spawned(cx);
                 self.propose_waiting_change(cx);
             }
@@ -234,7 +233,7 @@ impl Components {
         cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
     }
 
-    /// Reports this node's progress to all others at once.
+    /// Immediately reports this node's progress to all peers.
     pub(super) fn broadcast_progress(&self, cx: &mut Cx<'_>) {
         let progress = self.own_progress(cx);
         let mut peers = cx.cluster.config.members_of_both_rings();

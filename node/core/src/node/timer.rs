@@ -3,8 +3,8 @@
 //! Each row says when a timer is due, and what happens then. The node's next timeout is the earliest
 //! deadline, and a timeout fires the rows that are due. So new periodic work is one new row.
 //!
-//! As in quinn, the set of timers is closed, and an early timeout is harmless. But the table stores no
-//! deadlines. It reads them from the parts, so that no part can forget to set or to stop its timer.
+//! As in quinn, the set of timers is fixed, and an early timeout is harmless. But the table stores no
+//! deadlines. It reads them from the components, so that none can forget to set or stop its timer.
 
 use quorate_gossip::Instant;
 
@@ -32,7 +32,7 @@ const TIMERS: &[Timer] = &[
         fire: |components, shared| components.operations.wake_due(&mut shared.cx()),
     },
     Timer {
-        // A barred node probes nobody. It would take all members for down, and spread that once it is let in.
+        // An unadmitted node must not probe: it would mark all members down, and gossip that once admitted.
         deadline: |_, SharedState { cluster, .. }| {
             (!cluster.is_unadmitted(cluster.me)).then(|| cluster.gossip.poll_timeout())
         },
@@ -94,7 +94,7 @@ pub(super) fn fire_due(components: &mut Components, shared: &mut SharedState) {
     }
 }
 
-/// Stops a timer whose work reads records, while the node sets its records aside as outdated.
+/// Suspends a timer whose work reads records, while the node is quarantining its records.
 fn unless_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
     (!shared.replica.is_quarantining()).then_some(deadline)
 }

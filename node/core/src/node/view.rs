@@ -1,7 +1,5 @@
-//! Reports the state of a node without a message: to the server, which must know when it may serve
-//! and stop, and to the simulator's oracles.
-//!
-//! Decides nothing.
+//! Read-only access to a node's state, for the server and the simulator's oracles. The server uses it, for
+//! example, to determine when it may serve requests and when it may stop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,13 +31,13 @@ pub struct StateView<'a> {
 }
 
 impl<'a> StateView<'a> {
-    /// The cluster configuration in force on this node.
+    /// This node's current cluster configuration.
     #[must_use]
     pub const fn config(self) -> &'a Arc<ClusterConfig> {
         &self.shared.cluster.config
     }
 
-    /// The grants and revocations in force.
+    /// The current grants and revocations.
     #[must_use]
     pub const fn access(self) -> &'a Arc<AccessTable> {
         &self.shared.cluster.access
@@ -52,7 +50,7 @@ impl<'a> StateView<'a> {
         self.shared.cluster.ready && !self.is_draining() && !self.components.store_failed
     }
 
-    /// The health of this node: its conditions, with those that the server has observed first.
+    /// This node's health conditions, starting with those that the server has observed.
     #[must_use]
     pub fn conditions(self) -> Vec<NodeCondition> {
         let cluster = &self.shared.cluster;
@@ -73,7 +71,7 @@ impl<'a> StateView<'a> {
         self.shared.cluster.is_draining()
     }
 
-    /// True once the grace period of a drain or a shutdown is over, so that data requests are refused.
+    /// True once the grace period of a drain or a shutdown is over, so that data requests are rejected.
     #[must_use]
     pub fn is_drained(self, now: Moment) -> bool {
         let cluster = &self.shared.cluster;
@@ -81,8 +79,7 @@ impl<'a> StateView<'a> {
         since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
     }
 
-    /// The other members of this site that serve Redis clients and are within reach: the name of each,
-    /// and its address for those clients.
+    /// The name and Redis address of each other reachable member of this site that serves Redis clients.
     #[must_use]
     pub fn redis_peers(self) -> Vec<(String, String)> {
         let cluster = &self.shared.cluster;
@@ -155,13 +152,13 @@ impl<'a> StateView<'a> {
         }
     }
 
-    /// True while only a majority of its site has accepted this process. Its answers count all the same.
+    /// True while only a site-local majority has accepted this node's registration. Its responses do count.
     #[must_use]
     pub fn is_accepted_by_site_only(self) -> bool {
         self.shared.replica.lifecycle() == Lifecycle::ServingSite
     }
 
-    /// The number of unanswered client requests, including those that other nodes forwarded.
+    /// The number of outstanding client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {
         self.shared.load.requests + self.components.operations.forwarded_count()
@@ -195,7 +192,7 @@ impl<'a> StateView<'a> {
         self.shared.cluster.is_unadmitted(node)
     }
 
-    /// True if this node has left the ring, and does not wait for a new place.
+    /// True if this node has left the ring and has not requested to rejoin.
     #[must_use]
     pub fn has_left(self) -> bool {
         status::has_left(&self.shared.cluster, self.shared.cluster.me)
@@ -263,13 +260,13 @@ impl<'a> StateView<'a> {
         self.shared.cluster.catalogue.list()
     }
 
-    /// The members of the ring that have stopped answering this node.
+    /// The members of the ring that have stopped responding to this node.
     #[must_use]
     pub fn unreachable_members(self) -> Vec<NodeId> {
         self.shared.cluster.unreachable_members().collect()
     }
 
-    /// True unless a peer has stopped answering this node.
+    /// True unless a peer has stopped responding to this node.
     #[must_use]
     pub fn reaches(self, node: NodeId) -> bool {
         self.shared.cluster.reaches(node)
@@ -281,8 +278,8 @@ impl<'a> StateView<'a> {
         self.shared.cluster.gossip.process_identity()
     }
 
-    /// Returns the [`process_identity`](Self::process_identity) of the process that gossip sees running as `node`, directly or
-    /// through other members.
+    /// Returns the [`process_id`](Self::process_id) of the process that gossip sees running as `node`,
+    /// directly or through other members.
     #[must_use]
     pub fn running_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
@@ -290,14 +287,14 @@ impl<'a> StateView<'a> {
         cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
     }
 
-    /// True if this node keeps in touch with a peer, also without any requests.
+    /// True if `node` is a gossip neighbour: a peer that this node stays in contact with even when idle.
     #[must_use]
     pub fn is_neighbour(self, node: NodeId) -> bool {
         self.shared.cluster.gossip.is_neighbour(node)
     }
 
-    /// Returns the members of which this node must reach a majority to serve its clients: those of its site,
-    /// if that can work alone, and else all.
+    /// Returns the members of which this node must reach a majority to serve clients: its site's members if
+    /// the site can operate alone, and otherwise all members.
     #[must_use]
     pub fn members_for_majority(self) -> Vec<NodeId> {
         let cluster = &self.shared.cluster;
@@ -310,7 +307,7 @@ impl<'a> StateView<'a> {
     /// Returns whether this node reaches enough replicas to read or to write most keys of a bucket. `None` if
     /// there is no such bucket.
     ///
-    /// Not all keys count, because with two of five nodes down, every node lacks the quorum of some.
+    /// Requiring all keys would be too strict: with two of five nodes down, some keys always lack a quorum.
     #[must_use]
     pub fn has_quorum(self, bucket: &str) -> Option<bool> {
         let cluster = &self.shared.cluster;
@@ -330,7 +327,7 @@ impl<'a> StateView<'a> {
         Some(cluster.has_quorum_for_most_keys(&bucket, usable))
     }
 
-    /// Returns how far this node and its partners in each other site may differ.
+    /// Returns the replication lag between this node and the replicas in each other site.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
         let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
@@ -346,7 +343,7 @@ impl<'a> StateView<'a> {
         self.shared.cluster.ring.members().len()
     }
 
-    /// Returns the number of damaged records that were repaired since the start.
+    /// Returns the number of corrupt records that were repaired since the start.
     #[must_use]
     pub fn repaired_records(self) -> u64 {
         self.components.corruption_totals.repaired
@@ -360,13 +357,13 @@ impl<'a> StateView<'a> {
             .pair_reports(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
-    /// Returns the ids of the comparisons of Merkle trees that this node leads now.
+    /// Returns the ids of the running anti-entropy sessions that this node initiated.
     #[must_use]
     pub fn anti_entropy_sessions(self) -> Vec<u64> {
         self.components.anti_entropy.session_ids().collect()
     }
 
-    /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
+    /// Returns the total bytes of all feed logs, and the time of their oldest entry in Unix milliseconds.
     #[must_use]
     pub fn feed_log_stats(self) -> (usize, Option<u64>) {
         self.components.feed_logs.size_and_oldest_time()
@@ -390,7 +387,7 @@ impl<'a> StateView<'a> {
         self.shared.governor.time_spent_by_job().to_vec()
     }
 
-    /// Returns the approximate number of tombstones, and that of the keys that wait for tombstone GC.
+    /// Returns the approximate number of tombstones, and the number of keys queued for tombstone GC.
     #[must_use]
     pub fn tombstones(self) -> (u64, usize) {
         (
@@ -399,7 +396,7 @@ impl<'a> StateView<'a> {
         )
     }
 
-    /// Returns who keeps this node from collecting the tombstones that are due, if anybody does.
+    /// Returns what currently prevents this node from purging tombstones that are due, if anything.
     #[must_use]
     pub fn gc_blocker(self) -> Option<GcBlocker> {
         self.components.gc.blocker(&self.shared.cluster)
@@ -420,7 +417,7 @@ impl<'a> StateView<'a> {
             .audit_trees(&self.shared.cluster, objects)
     }
 
-    /// Checks the Merkle tree that a restart would load against all stored records, and describes a
+    /// Checks the Merkle tree that a restart would read against all stored records, and describes a
     /// difference. `trees` is the content of [`Table::Trees`]. Returns `None` if they agree, or if
     /// a restart would rebuild the tree.
     ///
@@ -495,7 +492,7 @@ impl<'a> StateView<'a> {
         self.shared.clock.confirmed_ms(now)
     }
 
-    /// The cluster's time in unix milliseconds, or else the guess with which this node dates writes.
+    /// The cluster time in Unix milliseconds or, if unconfirmed, the estimate that this node uses for writes.
     #[must_use]
     pub fn estimated_time_ms(self, now: Moment) -> u64 {
         self.shared.clock.estimated_time_ms(now)

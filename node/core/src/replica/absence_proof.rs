@@ -1,13 +1,13 @@
 //! Proves that keys are absent, so that a transfer can store them without reading each one.
 //!
-//! A *watch* on a range begins before a scan of that range, and notes every key that is written from then on.
-//! A key is *known absent* if the scan has covered its place without finding it, and the watch has not noted
-//! it. So an earlier write is in the scan or in the watch. A later one finds the key active, and merges.
+//! A [`RangeTracker`] starts before a scan of its range, and records every key that is written from then on.
+//! A key is *known absent* if the scan passed its position without finding it, and the tracker has not
+//! recorded it. Any earlier write shows up in one of the two; a later write finds the key active, and merges.
 //!
-//! Likewise, the cleanup deletes a record that its scan has found without reading it again, unless the watch
-//! has noted its key.
+//! Likewise, the cleanup after a ring change deletes a scanned record without reading it again, unless the
+//! tracker has recorded its key.
 //!
-//! Keys are noted by their hashes. A collision only costs a read.
+//! Keys are recorded by hash. A collision only costs a read.
 
 use std::{
     collections::BTreeSet,
@@ -20,22 +20,22 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::location::Location;
 use crate::storage::{RecordKey, gap::Gap, scan::StoreRange};
 
-/// A watch ends when it has noted more keys than this.
+/// A range tracker is abandoned when more than this many keys are written in its range.
 pub(crate) const TRACKED_KEYS_MAX: usize = 4_096;
 
-/// The handle of a watch. The watch ends with the last clone, so a cancelled operation leaves none behind.
+/// A handle for tracking writes to a key range. Dropping the last clone, as on cancellation, ends tracking.
 #[derive(Clone, Debug)]
 pub(crate) struct RangeTracker(Arc<()>);
 
-/// What a watch knows.
+/// The keys of a range that a scan has found, and those written since the scan began.
 #[derive(Debug)]
 struct TrackedRange {
     handle: Weak<()>,
     keys: StoreRange,
-    /// Nothing is known up to this key. So the transfer's own writes need not be noted.
+    /// The last key checked. Keys up to here are no longer tracked, which excludes the transfer's own writes.
     cursor: Bytes,
     written_hashes: BTreeSet<u64>,
-    /// The keys that the scan has found, sorted. `None` until it has succeeded.
+    /// The sorted hashes of the keys that the scan found. `None` until the scan has succeeded.
     scanned_hashes: Option<Vec<u64>>,
 }
 
@@ -44,7 +44,7 @@ impl TrackedRange {
         self.cursor < store_key && self.keys.contains(store_key)
     }
 
-    /// Notes a write. Returns false if the watch has ended.
+    /// Records a write. Returns false if the tracker has overflowed or was dropped.
     fn note_write(&mut self, store_key: &[u8]) -> bool {
         if self.covers(store_key) {
             if self.written_hashes.len() >= TRACKED_KEYS_MAX {
@@ -56,12 +56,12 @@ impl TrackedRange {
     }
 }
 
-/// The watches of a replica: at most three for each running transfer, and one for each page of writes.
+/// A replica's active range trackers: at most three per running transfer, and one per write batch.
 #[derive(Debug, Default)]
 pub(crate) struct RangeTrackers(Vec<TrackedRange>);
 
 impl RangeTrackers {
-    /// Begins a watch. `in_progress` are the store keys that are being written, which a scan may miss.
+    /// Starts tracking `keys`. `in_progress` lists the store keys being written, which a scan may miss.
     pub(super) fn begin(&mut self, keys: StoreRange, in_progress: &[Bytes]) -> RangeTracker {
         self.0.retain(|range| range.handle.strong_count() > 0);
         let tracker = RangeTracker(Arc::new(()));
@@ -77,7 +77,7 @@ impl RangeTrackers {
         tracker
     }
 
-    /// Tells a watch that its scan has found exactly these records in `covered`, the start of its range.
+    /// Records that the scan found exactly `records` in `covered`, a prefix of the tracker's range.
     pub(crate) fn on_range_scanned(
         &mut self,
         tracker: &RangeTracker,
@@ -92,14 +92,14 @@ impl RangeTrackers {
         }
     }
 
-    /// True if the watch can still prove something: its scan has succeeded, and it has not overflowed.
+    /// True if the tracker is usable: its scan has succeeded, and it has not overflowed.
     pub(crate) fn is_tracking(&mut self, tracker: &RangeTracker) -> bool {
         self.range_mut(tracker)
             .is_some_and(|range| range.scanned_hashes.is_some())
     }
 
-    /// True if the key is known absent. That holds until the next job, and only if keys are asked for in
-    /// ascending order.
+    /// True if the store certainly lacks the key. The result is valid only until the next job runs. Keys must
+    /// be checked in ascending order.
     pub(crate) fn prove_absent(
         &mut self,
         tracker: &RangeTracker,
@@ -116,7 +116,7 @@ impl RangeTrackers {
         range.cursor = store_key.clone();
         let hash = xxh3_64(store_key);
         let is_missed = |found: &Vec<u64>| found.binary_search(&hash).is_err();
-        // Only a point read reports that a record may have been lost.
+        // Scans do not report records lost to corruption, so keys in a gap need a point read.
         let is_in_gap = gaps.iter().any(|gap| gap.overlaps(key.token, key.token));
         let is_written = range.written_hashes.contains(&hash);
         range.scanned_hashes.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap

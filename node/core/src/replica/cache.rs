@@ -1,12 +1,12 @@
 //! A cache of recently used records, so that a hot key is not read and decoded for every request.
 //!
-//! It keeps the last durable state of each record. If the disk is damaged meanwhile, the cache
+//! It keeps the last durable state of each record. If the disk is corrupted meanwhile, the cache
 //! still has the correct bytes, and the next write restores them. But the replica reads the disk
-//! before it confirms that a cached record is stored. The scrub and comparisons find such damage,
+//! before it confirms that a cached record is stored. The scrub and comparisons find such corruption,
 //! because they read the store itself.
 //!
-//! It also notes that a read has found no record. A conditional put of a new key then reads the disk once on
-//! each replica, and not again for its write.
+//! The cache also remembers absent keys. A conditional put of a new key therefore reads each replica's disk
+//! once to check the condition, and not again to write.
 //!
 //! The cache is limited by size. It evicts records with the CLOCK algorithm (Corbató, 1968), which
 //! is cheaper than strict LRU.
@@ -32,7 +32,7 @@ type CacheKey = (u64, Option<NodeId>);
 
 fn cache_key(location: &Location) -> CacheKey {
     let RecordKey { token, bucket, key } = &location.key;
-    // The items of a collection have one token.
+    // All items of a collection share one token, so mix in a hash of the item's key.
     let item = bucket.is_sorted().then(|| xxh3_64(key));
     (token ^ item.unwrap_or(0), location.hint_for)
 }
@@ -182,8 +182,8 @@ impl RecordCache {
         let cache_key = self
             .eviction_queue
             .pop_front()
-            .expect("bytes are those of records");
-        let entry = self.records.get_mut(&cache_key).expect("each record once");
+            .expect("a full cache has entries");
+        let entry = self.records.get_mut(&cache_key).expect("queued keys exist");
         if std::mem::take(&mut entry.recently_used) {
             self.eviction_queue.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {

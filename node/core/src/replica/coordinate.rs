@@ -98,7 +98,8 @@ impl Replica {
                 version_set,
                 rule,
             } => {
-                // The owners are unlikely to include what a fallback holds.
+                // A fallback sends no delta, because the owners are unlikely to have the state that it builds
+                // on.
                 let before =
                     seen.filter(|_| !location.is_hint() && !version_set.rules().computes_vector());
                 let delta = before.filter(|_| has_one_op).map(|before| {
@@ -160,7 +161,7 @@ impl Replica {
         }
     }
 
-    /// Hands a write to its mode. `local` is the merged state of the key, or none if it is absent.
+    /// Applies a write under its bucket's mode. `local` is the key's merged state, or `None` if it is absent.
     fn apply_effect(
         &mut self,
         location: &Location,
@@ -213,8 +214,8 @@ impl Replica {
         )
     }
 
-    /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
-    /// fallback does not rely on it to know its last dot.
+    /// Merges a received state into the local one. Merging into a counter's hint never starts a new actor,
+    /// because a fallback tracks its last dot in memory instead (see `fallback_shards`).
     pub(super) fn merge_received(
         &mut self,
         location: &Location,

@@ -1,18 +1,16 @@
-//! Tracks which records of this node are damaged, and identifies each damage.
+//! Tracks this node's corrupt records, and gives each occurrence of corruption an id.
 //!
-//! A damaged record is recovered by merging the state of all other replicas, and the hints that
-//! reachable nodes keep for them. Their answers repair only the damage that was known when they
-//! were asked. If the record was written and damaged again since then, it may have held writes that
-//! none of the answers contains. So each damage has an id, and a recovery names the damage it
-//! repairs.
+//! A corrupt record is recovered by merging the states of all other replicas, and the hints that reachable
+//! nodes keep for them. Their responses repair only the corruption that was known when they were requested.
+//! If the record has since been written and corrupted again, it may have held writes that no response
+//! contains. A recovery therefore names the id of the corruption that it repairs.
 //!
-//! Another replica may have lost its record too. While that record is unreadable, the replica's answer
-//! does not count. Once the record has been overwritten, the answer counts like any other, because that
-//! replica will never know more. So two copies that are damaged at the same time do not wait for each
-//! other.
+//! Another replica's record may be corrupt too. While that record is unreadable, the replica's response does
+//! not count. Once it has been overwritten, the response counts like any other, because that replica cannot
+//! contribute more. Two copies that are corrupt at the same time thus do not wait for each other.
 //!
-//! The number of tracked records is limited; beyond it, the oldest is dropped. The next access to
-//! its key finds the damage again. A recovery already in progress does not repair it.
+//! The number of tracked records is limited; beyond it, the oldest is dropped. The next access to its key
+//! detects the corruption again, under a new id that recoveries already in progress do not repair.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +20,7 @@ use crate::storage::{
     gap::{Gap, in_gaps},
 };
 
-/// Identifies one occurrence of damage to a record, so that a recovery cannot clear a later occurrence.
+/// Identifies one occurrence of corruption in a record, so that a recovery cannot clear a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CorruptionId(u64);
 
@@ -50,14 +48,14 @@ struct TrackedCorruption {
     overwritten: bool,
 }
 
-/// The damaged records that this node has found and not yet repaired.
+/// The corrupt records that this node has found and not yet repaired.
 #[derive(Debug)]
 pub(super) struct CorruptionTracker {
     capacity: usize,
     last_id: u64,
     by_location: BTreeMap<Location, TrackedCorruption>,
     by_id: BTreeMap<CorruptionId, Location>,
-    /// The gaps for which no other replica has anything more. A new state in them replaces the lost one.
+    /// The lost token ranges that no other replica can restore. New writes there replace the lost records.
     pub(super) unrecoverable: Vec<Gap>,
 }
 
@@ -80,17 +78,17 @@ impl CorruptionTracker {
         self.by_location.len()
     }
 
-    /// Returns the id of the newest damage.
+    /// Returns the id of the newest corruption.
     pub(super) const fn last_id(&self) -> CorruptionId {
         CorruptionId(self.last_id)
     }
 
-    /// Returns the id of the record's damage, or `None` if no damage is known.
+    /// Returns the id of the record's corruption, or `None` if no corruption is known.
     pub(super) fn id(&self, location: &Location) -> Option<CorruptionId> {
         self.by_location.get(location).map(|tracked| tracked.id)
     }
 
-    /// Records that a record was read and is damaged.
+    /// Records that a record was read and is corrupt.
     pub(super) fn on_corruption_found(&mut self, corruption: &Corruption) {
         let location = corruption.location();
         let (again, overwritten) = match corruption {
@@ -120,15 +118,15 @@ impl CorruptionTracker {
             .insert(location.clone(), TrackedCorruption { id, overwritten });
     }
 
-    /// Records that a damaged record is being overwritten, but may still lack writes (it stays suspect).
+    /// Records that a corrupt record is being overwritten, but may still lack writes (it stays suspect).
     pub(super) fn on_suspect_write(&mut self, location: &Location) {
         if let Some(tracked) = self.by_location.get_mut(location) {
             tracked.overwritten = true;
         }
     }
 
-    /// Forgets the keys that were unreadable within a gap that is now closed. Most are simply absent, so no
-    /// write would ever repair them. If one is damaged, the next access finds that again.
+    /// Stops tracking the unreadable keys in a lost token range that is now recovered. Most never existed, so
+    /// no write would ever clear them. If one is really corrupt, the next access detects that again.
     pub(super) fn on_gap_closed(&mut self, gap: Gap) {
         self.retain(|key, overwritten| {
             overwritten || !(gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket))
@@ -143,7 +141,7 @@ impl CorruptionTracker {
             .retain(|_, location| self.by_location.contains_key(location));
     }
 
-    /// Records that a complete record is being written, which repairs the damage.
+    /// Records that a complete record is being written, which repairs the corruption.
     pub(super) fn on_recovered(&mut self, location: &Location) {
         if let Some(tracked) = self.by_location.remove(location) {
             self.by_id.remove(&tracked.id);

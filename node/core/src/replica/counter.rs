@@ -18,13 +18,13 @@ use crate::model::{
     },
 };
 
-/// The most increments without an acknowledgement that a node remembers. Then it ends all its shards.
+/// Maximum unacknowledged increments that a node tracks. At the limit, it starts new shards in all counters.
 const UNACKNOWLEDGED_MAX: usize = 16_384;
 
 #[derive(Debug)]
 pub(crate) struct Counters {
-    /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
-    /// so they must become duplicates when they leave the list of their shard.
+    /// The increments that this process has coordinated but not acknowledged. They may be retried late, so
+    /// they are moved to `Counter::duplicates` when their shard evicts them.
     unacknowledged: BTreeMap<Dot, AckState>,
     pub(crate) fallback_shards: FallbackShards,
     /// See [`Limits::recent_increments`].
@@ -77,7 +77,7 @@ impl Counters {
         }
         admitted.map_err(Rejection::from)?;
         if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
-            // No increment leaves the list of a shard that has ended.
+            // Retired shards never evict increments, so their unacknowledged ones need no more tracking.
             allocator.retire_actors();
             self.unacknowledged.clear();
         }
@@ -89,7 +89,7 @@ impl Counters {
             self.choose_actor(allocator, location, gc_epoch, local, &counter, new_end)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
-                // This increment might join a window that has ended.
+                // Without the cluster's time, the increment might be added to a TTL window that has expired.
                 return Err(Rejection::Limit(Limit::ClocksCompared));
             }
             if !counter.within_shard_limit(actor, self.shards_max) {
@@ -127,7 +127,7 @@ impl Counters {
         })
     }
 
-    /// Returns the actor of a write that must end by `new_end`, and why it is a new one.
+    /// Picks the shard (actor) for a write that expires by `new_end`. Also returns the reason for a new one.
     fn choose_actor(
         &self,
         allocator: &mut DotAllocator,
@@ -151,7 +151,7 @@ impl Counters {
         let vector = vector.filter(|vector| {
             let (epoch, _) = vector.newest_entry_of(uuid);
             let actor = Actor { uuid, epoch };
-            // A shard that cannot make its duplicates ends, and keeps its list instead.
+            // Near the limit on duplicates, start a new shard, so that the old one keeps its increments' ids.
             let nears_limit =
                 counter.nears_duplicate_limit(actor, |dot| self.increment_outcome(dot));
             !nears_limit && !counter.shard_ends_after(actor, new_end)
@@ -165,7 +165,8 @@ impl Counters {
         ack_state.copied().unwrap_or(AckState::Acknowledged)
     }
 
-    /// Lets the write of a fallback build on the hint that it has delivered last, if that is of a counter.
+    /// Merges the counter's last delivered hint into the write's base, so that a fallback can reuse its
+    /// shard.
     pub(super) fn build_on_delivered_hint(
         &self,
         location: &Location,
@@ -182,7 +183,7 @@ impl Counters {
         }
     }
 
-    /// Records how the write with this dot has ended, if it is an increment.
+    /// Records whether the increment with this dot was acknowledged. Ignores other writes.
     pub(crate) fn record_outcome(&mut self, dot: Dot, ack_state: AckState) {
         if self.unacknowledged.remove(&dot).is_some() && ack_state == AckState::Unacknowledged {
             self.unacknowledged.insert(dot, ack_state);

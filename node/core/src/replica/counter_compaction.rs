@@ -1,4 +1,4 @@
-//! This replica's part in a *fold*, which compacts the old shards of a counter: its vote and the commit.
+//! This replica's part in compacting the old shards of a counter: its vote and the commit.
 
 use super::{
     Replica,
@@ -12,14 +12,14 @@ use crate::model::versions::{
 };
 
 impl Replica {
-    /// Returns a number for a round of folding that this data directory has never used, and that is higher
-    /// than all that it has. `None` if there is none now.
+    /// Returns a compaction round number above all that this data directory has used. `None` if the node runs
+    /// under a temporary UUID, or has exhausted its reserved numbers.
     pub(crate) fn next_compaction_number(&mut self) -> Option<u64> {
         let is_own = self.dot_allocator.uuid() == self.identity.uuid;
         is_own.then(|| self.dot_allocator.allocate_epoch().ok())?
     }
 
-    /// Votes for a fold, if this replica has the same part. The vote counts once it is on disk.
+    /// Votes for a counter compaction if the local shards match the proposal. The vote counts once on disk.
     pub(super) fn vote_on_compaction(
         &mut self,
         entry: &mut ActiveKey,
@@ -43,7 +43,7 @@ impl Replica {
         })
     }
 
-    /// Commits a fold. The counter may have changed since the votes, but not its folded part.
+    /// Applies an agreed compaction. Since the votes, only the counter's other parts may have changed.
     pub(super) fn commit_compaction(
         &mut self,
         entry: &mut ActiveKey,
@@ -56,7 +56,7 @@ impl Replica {
         })
     }
 
-    /// Changes an undamaged counter. Refuses the job if there is none, or `change` returns false.
+    /// Applies `change` to a counter. Rejects the job if it is absent or suspect, or `change` returns false.
     fn update_intact_counter(
         &mut self,
         entry: &mut ActiveKey,

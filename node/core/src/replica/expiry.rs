@@ -6,7 +6,7 @@ use super::{
     location::Location,
 };
 
-/// Removes a key's values that expired at or before `before_ms`, in unix milliseconds.
+/// Removes a key's values that expired at or before `before_ms`, in Unix milliseconds.
 pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> JobWait {
     let Some(mut version_set) = entry.latest.version_set().cloned() else {
         return JobWait::ForPendingWrites;

@@ -7,7 +7,7 @@
 //! remembers the dot of its last increment in memory, and continues from any state that includes that
 //! dot. Losing this memory is safe, and costs one extra shard.
 //!
-//! Once the hint is gone, garbage collection may fold the shard into the counter's base. A fold first
+//! Once the hint is gone, garbage collection may compact the shard into the counter's base. Compaction first
 //! advances the GC epoch on all members, so a shard is never reused across GC epochs.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use crate::{
 /// A delivered hint is not used again after this many milliseconds without a write. It may have increments
 /// that the owners have deleted since.
 const IDLE_MAX_MS: u64 = 60_000;
-/// The most bytes of delivered hints. Beyond that, all are forgotten.
+/// Maximum number of bytes of delivered hints. Beyond that, all are forgotten.
 const DELIVERED_BYTES_MAX: usize = 16 << 20;
 /// The overhead of a delivered hint in memory, in bytes.
 const ENTRY_BYTES: usize = 2_048;
@@ -34,14 +34,14 @@ pub(super) struct LastWrite {
     pub(super) dot: Dot,
     /// The GC epoch of the key at that time.
     pub(super) gc_epoch: GcEpoch,
-    /// When it was first sent, in unix milliseconds.
+    /// When it was first sent, in Unix milliseconds.
     pub(super) at_ms: u64,
 }
 
-/// The shards on which this node counts as a fallback.
+/// Tracks the counter shards that this node increments as a fallback, so that it can reuse them.
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShards {
-    /// The writes that are in a hint.
+    /// This node's last write to each counter whose hint is not yet delivered.
     hinted_writes: BTreeMap<RecordKey, LastWrite>,
     hinted_max: usize,
     /// The writes whose hint was delivered, each with that hint.
@@ -59,7 +59,7 @@ impl FallbackShards {
         }
     }
 
-    /// Ends all shards. A node outside the ring must do that, because it hears of no fold.
+    /// Stops reusing all shards. Required outside the ring, where a node is not notified of compactions.
     pub(crate) fn clear(&mut self) {
         *self = Self::new(self.hinted_max);
     }
@@ -73,7 +73,7 @@ impl FallbackShards {
         }
     }
 
-    /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
+    /// Caches a delivered hint of size `bytes`, if it contains this node's last write to the counter.
     pub(super) fn keep_delivered_hint(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
         let last = self.hinted_writes.get(key).copied();
         let Some(last) = last.filter(|last| hint.version_vector().covers(last.dot)) else {
@@ -101,7 +101,7 @@ impl FallbackShards {
         (at_ms.saturating_sub(last.at_ms) <= IDLE_MAX_MS).then_some(hint)
     }
 
-    /// Returns a version vector with only the last dot of this node, if its shard can go on from `state`.
+    /// Returns a vector with only this node's last dot, if `state` includes it and the shard can be reused.
     pub(super) fn last_own_dot_vector(
         &self,
         key: &RecordKey,

@@ -36,7 +36,7 @@ impl Replica {
         if stored.record.has_pending_promise() {
             return self.reject_gc(location, caller);
         }
-        // The record has changed since the owners voted to collect it. Collecting it would lose that write.
+        // The record has changed since the owners voted on it. Purging it would lose that write.
         if digest(version_set) != request.digest {
             return self.reject_gc(location, caller);
         }

@@ -28,11 +28,11 @@ use crate::{
 const HINT_OVERHEAD_BYTES: usize = 256;
 const SYNC_MARKER_KEY: &[u8] = b"hint-sync_marker";
 
-/// What the index knows of one hint.
+/// The size and age of one stored hint.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexedHint {
     bytes: usize,
-    /// The write time of the record's newest version when the hint was created, in unix milliseconds.
+    /// The write time of the record's newest version when the hint was created, in Unix milliseconds.
     since_ms: u64,
 }
 
@@ -227,7 +227,7 @@ impl HintIndex {
         self.bytes + self.bytes_in_flight >= self.bytes_max || self.count() >= self.count_max
     }
 
-    /// Returns the resource limit for which the node must refuse this job on a hint, if any.
+    /// Returns the resource limit for which the node must reject this job on a hint, if any.
     pub(super) fn exceeded_limit(&self, job: &Job) -> Option<Limit> {
         match job {
             Job::Merge(_) | Job::Coordinate(_) if !self.complete => Some(Limit::HintIndex),
@@ -255,7 +255,7 @@ impl HintIndex {
     }
 }
 
-/// When the newest version was written, in unix milliseconds.
+/// When the newest version was written, in Unix milliseconds.
 fn written_ms(record: &Record) -> u64 {
     let times = record.version_set.siblings().map(|(_, s)| s.written_at_ms);
     times.max().unwrap_or(0)

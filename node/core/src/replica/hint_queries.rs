@@ -1,4 +1,4 @@
-//! Loads the hint index at startup, and looks up hints that are stored or about to be written.
+//! Builds the hint index at startup, and looks up hints that are stored or about to be written.
 
 use std::ops::RangeInclusive;
 

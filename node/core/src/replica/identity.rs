@@ -1,4 +1,4 @@
-//! Decides under which identity this replica mints dots, and maintains the data directory's
+//! Decides under which identity this replica allocates dots, and maintains the data directory's
 //! identity.
 //!
 //! A process starts with a random UUID that no data directory and no other process ever has. It
@@ -33,12 +33,12 @@ impl Replica {
         self.lifecycle = lifecycle;
     }
 
-    /// Makes this replica mint dots under a temporary node UUID, which only this process uses.
+    /// Makes this replica allocate dots under a temporary node UUID, which only this process uses.
     pub(crate) fn use_temporary_uuid(&mut self, uuid: NodeUuid) {
         self.dot_allocator = DotAllocator::new(uuid, 1, TEMPORARY_EPOCHS_END);
     }
 
-    /// Switches to minting dots under the data directory's UUID. This process must not have used it yet.
+    /// Switches to allocating dots under the data directory's UUID. This process must not have used it yet.
     pub(crate) fn use_stored_uuid(&mut self) {
         let Identity {
             uuid,

@@ -1,8 +1,8 @@
-//! The index entries of a record in memory.
+//! Computes and caches the secondary index entries of a record.
 //!
-//! A write needs the entries of its new state, and of each state that it may replace. So a record keeps its
-//! entries, and hands those of an unchanged value on to its successor: a value is parsed once for as long as
-//! its key is active or cached.
+//! A write needs the entries of its new state, and of each state that it may replace. A record therefore
+//! caches its entries, and its successor reuses those of unchanged values. Each value is parsed only once
+//! while its key is active or cached.
 
 use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
@@ -18,8 +18,8 @@ use super::{
 use crate::storage::{RecordKey, index};
 
 impl LocalRecord {
-    /// Returns the entries of all values, expired ones included. A value that `previous`, an earlier state of
-    /// the key, has too is not parsed again.
+    /// Returns the index entries of all values, including expired ones. Reuses the entries that are cached in
+    /// `previous`, an earlier state of the key, for unchanged values.
     pub(crate) fn index_entries(
         &self,
         key: &RecordKey,
@@ -70,7 +70,7 @@ fn values(stored: &StoredRecord) -> impl Iterator<Item = &Bytes> {
 }
 
 impl Replica {
-    /// Deletes an entry that looks stale, unless this replica's own record has its term.
+    /// Deletes an index entry that a query reported as stale, unless the local record needs it or is suspect.
     pub(super) fn drop_stale_index_entry(
         &mut self,
         io_ids: &mut u64,

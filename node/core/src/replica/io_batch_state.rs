@@ -1,13 +1,13 @@
-//! The store commands that a slice fills.
+//! The store commands under construction while a group of jobs (a slice) runs. See `io_batching`.
 
 use smallvec::SmallVec;
 
 use crate::{replica::location::Location, storage::IoId};
 
-/// The store commands that the current slice is filling.
+/// The batched read and write that the current group of jobs (slice) is accumulating.
 #[derive(Debug, Default)]
 pub(super) struct JobSlice {
-    /// How many slices have begun and not ended. Inner ones are part of the outermost.
+    /// The number of open slices. Nested slices share the commands of the outermost one.
     pub(super) nesting_depth: usize,
     pub(super) read: BatchedRead,
     pub(super) batch: Option<OpenBatch>,
@@ -17,21 +17,21 @@ pub(super) struct JobSlice {
 #[derive(Debug, Default)]
 pub(super) struct BatchedRead {
     pub(super) locations: SmallVec<[Location; 1]>,
-    /// True if a client waits for one of them.
+    /// True if a client is waiting for at least one of the keys.
     pub(super) is_urgent: bool,
 }
 
-/// The replica's latest write, while more records may join it.
+/// The latest store write command, to which more records can still be added.
 #[derive(Debug)]
 pub(super) struct OpenBatch {
     pub(super) io_id: IoId,
-    /// The command's position among those that have not left the replica.
+    /// The command's index in `Replica::commands`.
     pub(super) position: usize,
     pub(super) kind: WriteKind,
     pub(super) bytes: usize,
 }
 
-/// What a write does with its record. Kinds share no batch, because a full disk still takes removals.
+/// The kind of a record write. Kinds are batched separately, because a full disk still accepts removals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {
     Put,
@@ -41,7 +41,7 @@ pub(super) enum WriteKind {
 }
 
 impl JobSlice {
-    /// Makes the next record begin a new batch, so that it overtakes no other write.
+    /// Makes the next record start a new batch, so that it is not reordered before another write.
     pub(super) const fn close_batch(&mut self) {
         self.batch = None;
     }

@@ -1,8 +1,8 @@
-//! Slices: jobs on many keys that share their store commands.
+//! Batches the store I/O of a *slice*: a group of jobs on many keys.
 //!
-//! The keys that a slice must load are read by one command. The records that it changes are written by one
-//! command, a *batch*. The jobs that go on when such a command completes form a slice again. Nothing else is
-//! shared: each job passes the usual checks, and has its own result.
+//! One command reads all records that a slice needs, and another, the *batch*, writes all that it changes.
+//! The jobs that resume when such a command completes form a new slice. Only the I/O is shared: each job
+//! passes the usual checks, and has its own result.
 
 use bytes::Bytes;
 
@@ -14,16 +14,17 @@ use super::{
 };
 use crate::storage::{Command, IoId, Unreadable, Write};
 
-/// A batch takes no further record once it has this many bytes. Clients' writes wait behind it.
+/// The size at which a write batch is closed, because client writes queue behind it.
 const BATCH_BYTES: usize = 2 << 20;
 
 impl Replica {
-    /// Begins a slice. It must end before the next [`poll_command`](Self::poll_command).
+    /// Starts batching the I/O of jobs. Call `end_slice` before the next
+    /// [`poll_command`](Self::poll_command).
     pub(crate) const fn begin_slice(&mut self) {
         self.slice.nesting_depth += 1;
     }
 
-    /// Ends a slice, and reads the keys that it needs.
+    /// Stops batching, and issues one read for all keys that the batched jobs need.
     pub(crate) fn end_slice(&mut self, io_ids: &mut u64) {
         self.slice.nesting_depth -= 1;
         if self.slice.nesting_depth > 0 {
@@ -62,13 +63,13 @@ impl Replica {
     pub(crate) fn poll_command(&mut self) -> Option<Command> {
         assert_eq!(
             self.slice.nesting_depth, 0,
-            "a command leaves after its slice"
+            "commands are polled only outside a slice"
         );
         let command = self.commands.pop_front()?;
         if let Some(WritePurpose::Records { records, .. }) =
             self.pending_writes.get_mut(&command.io_id())
         {
-            // The records of a Merkle leaf must be adjacent.
+            // Sort by token, so that `record_writes` can group the records by Merkle leaf.
             records.sort_unstable();
         }
         Some(command)
@@ -103,7 +104,7 @@ impl Replica {
         self.end_slice(io_ids);
     }
 
-    /// Adds the writes of a record to the open batch, or to a new one. Returns the batch's ticket.
+    /// Adds the writes of a record to the open batch, or to a new one. Returns the batch's I/O request id.
     pub(super) fn add_to_batch(
         &mut self,
         io_ids: &mut u64,
@@ -115,7 +116,7 @@ impl Replica {
         if let Some(open) = &mut self.slice.batch
             && open.kind == kind
             && open.bytes < BATCH_BYTES
-            // The derived tables expect a key once in a batch.
+            // The maintenance of derived tables expects each key at most once per batch.
             && entry.writes.last().is_none_or(|last| last.io_id != open.io_id)
             && let Some(Command::Write { writes: batch, .. }) = self.commands.get_mut(open.position)
             && let Some(WritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&open.io_id)

@@ -54,7 +54,7 @@ pub(crate) struct RecordWrite<'a> {
     pub(crate) new: &'a LocalRecord,
     /// The state after the key's last completed write.
     pub(crate) durable: &'a LocalRecord,
-    /// False if a record of the same Merkle leaf that is not in this batch is being written too.
+    /// True unless another record of the same Merkle leaf is being written outside this batch.
     pub(crate) is_alone_in_leaf: bool,
     /// False if the next write of this batch is in the same Merkle leaf.
     pub(crate) is_last_in_leaf: bool,
@@ -64,7 +64,7 @@ pub(crate) struct RecordWrite<'a> {
 
 impl<'a> RecordWrite<'a> {
     /// Returns each state that this write may replace on disk, oldest first. There are several, because a
-    /// full disk may refuse any write that has not completed.
+    /// full disk may reject any write that has not completed.
     pub(crate) fn possible_prior_states(self) -> impl Iterator<Item = &'a LocalRecord> {
         std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
     }
@@ -82,10 +82,10 @@ pub(crate) struct RecordChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
     Op(OpHandle),
-    /// One of many jobs of an operation in the background, with its number there. Its record is not cached.
+    /// One of a background operation's many jobs, with its index. Its record bypasses the cache.
     BulkItem(OpHandle, u32),
     Peer(NodeId, RpcId),
-    /// A peer's read, and what the answer may leave out.
+    /// A peer's read, with the conditions under which the response may omit data.
     PeerRead(NodeId, RpcId, FetchOptions),
     /// A peer that lacks the base of a delta, and gets the whole record instead.
     LaggingPeer(NodeId, RpcId),
@@ -93,10 +93,9 @@ pub(crate) enum Caller {
     AntiEntropy(u64),
     /// A request for all hints that this node keeps of one key.
     HintLookup(u64),
-    /// Tombstone garbage collection. Its job either reads a record to decide whether it may be
-    /// collected, or collects it.
+    /// Tombstone garbage collection, which either reads a record to vote on it, or purges it.
     Gc(u64),
-    /// Housekeeping, for the row at this position in its current step.
+    /// Background expiry and cleanup, with the index of the due-work row in the current step.
     Expiry(usize),
     /// A peer that acts as Paxos proposer for a strongly consistent key.
     Proposer(NodeId, RpcId),
@@ -104,8 +103,8 @@ pub(crate) enum Caller {
     Nobody,
 }
 
-/// What the answer to a peer's read may leave out. [`Message::Fetch`](crate::message::Message::Fetch)
-/// describes the fields.
+/// The conditions under which the response to a peer's read may omit data.
+/// [`Fetch`](crate::message::fetch::Fetch) describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchOptions {
     pub(crate) digest_threshold: Option<u32>,
@@ -169,11 +168,11 @@ pub(crate) struct WriteIntent {
     pub(crate) effect: WriteEffect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
-    /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an
+    /// The GC epoch when `base` was read. Purging tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
     pub(crate) admission: WriteChecks,
-    /// As [`Merge::is_known_absent`].
+    /// True if the store is known to lack the key, so that the read is skipped.
     pub(crate) is_known_absent: bool,
 }
 
@@ -202,13 +201,13 @@ impl WriteIntent {
     }
 }
 
-/// A request to vote on the fold of a counter.
+/// A request to vote on the compaction of a counter.
 #[derive(Debug)]
 pub(crate) struct CompactionVote {
     pub(crate) base: CompactedBase,
-    /// The hash of the part that the initiator would fold.
+    /// The initiator's hash of the shards and duplicate entries to compact.
     pub(crate) part_hash: u128,
-    /// False for the vote after the fence.
+    /// False for the second vote, which follows the raising of the GC epoch.
     pub(crate) is_first_vote: bool,
 }
 
@@ -226,34 +225,34 @@ pub(crate) enum Job {
     /// sender deletes its hint afterwards.
     MergeSynced(Merge),
     Coordinate(Box<WriteIntent>),
-    /// Replaces the values that expired at or before `before_ms` (unix milliseconds) by tombstones.
+    /// Replaces the values that expired at or before `before_ms` (Unix milliseconds) by tombstones.
     Expire {
         before_ms: u64,
     },
     /// Deletes the record if it still has these bytes and no write is in progress. The caller has
     /// confirmed that the key's owners hold it. Empty bytes mean that the key must be absent.
     ///
-    /// The decoded record is present if a [watch](super::absence_proof) has just proved that the store still has
-    /// it. The key is then not read.
+    /// The caller passes the decoded record if a [range tracker](super::absence_proof) has just proved it
+    /// unchanged. The read is then skipped.
     DeleteIfUnchanged(Bytes, Option<Arc<StoredRecord>>),
     /// Moves the record into quarantine if it still has these bytes. The number is the current time in
-    /// unix milliseconds. The record is so old that tombstones of its key may have been collected
+    /// Unix milliseconds. The record is so old that tombstones of its key may have been purged
     /// since, so no node would merge it.
     Quarantine(Bytes, u64),
     /// Deletes the record whatever its state, because its bucket was dropped.
     Remove,
-    /// Makes a suspect record count for quorums again, because no replica can add to it.
+    /// Makes a suspect record count for quorums again, because no other replica has more to recover.
     EndRecovery {
         deletes_unreadable: bool,
     },
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
     /// on.
     Gc(GcRequest),
-    /// Votes on the fold of a counter. [`JobResult::Stored`] means yes.
+    /// Votes on the compaction of a counter. [`JobResult::Stored`] means yes.
     VoteOnCompaction(Box<CompactionVote>),
-    /// Gives a counter the base that its owners have agreed on.
+    /// Applies the counter compaction that the owners have agreed on.
     CompactCounter(Box<CompactedBase>),
-    /// Deletes this entry, unless the record has it in one of its bucket's indexes. There is no result.
+    /// Deletes a secondary index entry, unless the record still needs it. Produces no result.
     DeleteIndexEntry(Bytes, Arc<[IndexInfo]>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
@@ -262,7 +261,7 @@ pub(crate) enum Job {
     Accept(VersionSet, VersionVector, GcEpoch),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
-    /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
+    /// Recovers the corrupt record of a strong key. All other owners have promised the Paxos round, and
     /// the version set is the newest state among them.
     Recover(CorruptionId, Round, VersionSet),
 }
@@ -271,20 +270,20 @@ pub(crate) enum Job {
 #[derive(Debug)]
 pub(crate) struct Merge {
     pub(crate) incoming: VersionSet,
-    /// If `incoming` is the outline of a delta, the version vector that the local state must include.
-    /// Else empty.
+    /// If `incoming` is a delta, the version vector that the local state must include. Otherwise empty.
     pub(crate) base: VersionVector,
     /// The encoded record of `incoming`. It is stored unchanged if the merge adds nothing to it.
     pub(crate) bytes: Option<Bytes>,
-    /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
-    /// contains the state of every other replica, read after the damage was found.
+    /// Identifies the corruption of the local record that this merge repairs. Set only if `incoming`
+    /// contains the state of every other replica, read after the corruption was found.
     pub(crate) repairs_corruption: Option<CorruptionId>,
-    /// The sender's GC epoch when it read or created the state. Collecting tombstones raises
-    /// this counter, and this replica refuses states with an older value.
+    /// The sender's GC epoch when it read or created the state. Purging tombstones raises
+    /// this counter, and this replica rejects states with an older value.
     pub(crate) gc_epoch: GcEpoch,
     /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
-    /// True if a [watch](super::absence_proof) has just proved that the store lacks the key. It is then not read.
+    /// True if a [range tracker](super::absence_proof) has just proved the key absent, so the read is
+    /// skipped.
     pub(crate) is_known_absent: bool,
 }
 
@@ -326,7 +325,7 @@ pub(crate) enum JobResult {
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
-        /// How much the write has changed, if its mode counts that.
+        /// For a document patch: the number of top-level fields added or removed.
         changes: Option<i64>,
     },
     Stored {
@@ -347,22 +346,22 @@ pub(crate) struct WriteInFlight {
     pub(crate) callers: Callers,
 }
 
-/// The callers to answer when a write completes. A caller that is listed with a Paxos vote gets that vote;
+/// The callers to notify when a write completes. A caller that is listed with a Paxos vote gets that vote;
 /// the others get [`JobResult::Stored`].
 pub(crate) type Callers = SmallVec<[(Caller, Option<AcceptorVote>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ActiveKey {
     pub(crate) is_reading: bool,
-    /// True if the state comes from the cache. The record on disk may have been damaged since.
+    /// True if the state comes from the cache. The record on disk may have been corrupted since.
     pub(crate) from_cache: bool,
     /// True if a job has read the key. Only then is its absence worth caching.
     pub(crate) was_read: bool,
-    /// True if bulk work has touched the key. Its records would push those of clients out of the cache.
+    /// True if a bulk job has touched the key. Caching such records would evict those that clients use.
     pub(crate) skips_cache: bool,
-    /// The jobs that have not started, by the operation that may withdraw them.
+    /// The jobs that have not started, indexed by operation for cancellation.
     pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
     /// Total bytes of the values from other nodes in the queue.
     pub(crate) queued_bytes: usize,
@@ -370,13 +369,13 @@ pub(crate) struct ActiveKey {
     pub(crate) durable: LocalRecord,
     /// The writes that the store has not completed, oldest first.
     pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
-    /// What damage may have left of the record on disk; empty if that is unknown. The next write relies on no
-    /// piece that this lacks, and deletes those that only this lists.
+    /// The corrupt record on disk, or empty bytes if its state is unknown. The next write stores every chunk
+    /// that these bytes do not list, and deletes the listed chunks that are no longer needed.
     pub(crate) corrupt_bytes: Option<Bytes>,
 }
 
 impl ActiveKey {
-    /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run at once.
+    /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run immediately.
     pub(crate) fn cached(local: LocalRecord) -> Self {
         Self {
             is_reading: false,
@@ -409,7 +408,7 @@ impl ActiveKey {
     }
 
     /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
-    /// may refuse any of the writes in progress. Empty bytes stand for no record.
+    /// may reject any of the writes in progress. Empty bytes stand for no record.
     pub(crate) fn possible_disk_records(&self) -> impl Iterator<Item = &[u8]> {
         let states = self
             .writes
@@ -420,8 +419,8 @@ impl ActiveKey {
         records.chain(self.corrupt_bytes.as_deref())
     }
 
-    /// Makes the next write store all pieces again, if the key is too busy to check them on disk. Returns
-    /// true if so. Otherwise its writes would go on without a piece that the disk has lost.
+    /// Makes the next write store all chunks again, if writes in flight prevent verifying them on disk.
+    /// Returns true in that case. Otherwise a constantly written key would never replace a lost chunk.
     pub(crate) fn invalidate_chunks(&mut self) -> bool {
         let has_chunks = self
             .latest
@@ -434,9 +433,9 @@ impl ActiveKey {
         is_unverified
     }
 
-    /// True if the record must be read from disk before this job, although it is cached. A peer may
-    /// resend a cached state because this node's disk has lost it. So a merge that changes nothing is
-    /// acknowledged only if the record is still on disk. What a scan has found is judged by the disk too.
+    /// True if the record must be read from disk before this job, although it is cached. A peer may resend a
+    /// cached state because this node's disk has lost it, so a merge that changes nothing is acknowledged
+    /// only if the record is still on disk. Jobs that act on a scan's result also check the disk.
     pub(crate) fn must_reread(&self, job: &Job) -> bool {
         if !self.from_cache || !self.writes.is_empty() {
             return false;
@@ -456,7 +455,7 @@ impl ActiveKey {
 #[derive(Debug)]
 pub(crate) enum WritePurpose {
     Records {
-        /// Each record with the bytes that it counts as. They are sorted once the command has left.
+        /// Each record with the bytes charged to the store queue. Sorted when the command is issued.
         records: SmallVec<[(Location, usize); 1]>,
         derived_bytes: usize,
     },
@@ -475,9 +474,9 @@ pub(crate) struct NextWrite {
     pub(crate) must_sync: bool,
 }
 
-/// What the answer to a job has to wait for.
+/// The store write that must complete before a job's result is reported.
 pub(crate) enum JobWait {
-    /// Nothing: the job is already answered, or needs no answer.
+    /// None: the result is already reported, or the job has no result.
     No,
     /// The job changed the record, and waits for the write of that change.
     ForNextWrite,

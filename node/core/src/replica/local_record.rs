@@ -28,7 +28,7 @@ pub(crate) struct StoredRecord {
     pub(super) index_entries: OnceLock<IndexEntries>,
 }
 
-/// The entries that a record has in these indexes.
+/// A record's cached secondary index entries, with the index definitions that they were computed for.
 #[derive(Clone, Debug)]
 pub(super) struct IndexEntries {
     pub(super) indexes: Arc<[IndexInfo]>,
@@ -64,7 +64,7 @@ impl StoredRecord {
                 .sum::<usize>()
     }
 
-    /// Returns the hash by which a reader names a record that it has.
+    /// Hashes the encoded record. A read sends this hash so that replicas can omit an identical record.
     pub(crate) fn fingerprint(&self) -> u64 {
         xxh3_64(&self.bytes)
     }
@@ -156,7 +156,7 @@ mod tests {
         let key = RecordKey::new(1, BucketId(2), "key".into());
         let version_set = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("value"));
         let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
-            panic!("a record is held");
+            panic!("expected a present record");
         };
         let (_, sibling) = stored.record.version_set.siblings().next().unwrap();
         let value = sibling.value.as_ref().unwrap();

@@ -1,7 +1,7 @@
 //! Says where the store keeps a copy of a record: among this node's own records, or as a hint.
 //!
 //! A hint has its own location for each replica that it is meant for. So the guarantees for records
-//! also hold for hints: jobs run in order, and dots are minted only on merged state. The epoch rules
+//! also hold for hints: jobs run in order, and dots are allocated only on merged state. The epoch rules
 //! apply to each location separately, and no two locations share an epoch.
 
 use bytes::Bytes;

@@ -1,5 +1,4 @@
-//! Decides what a record adds to the hash of its leaf: a keyed hash of bucket, key, versions and
-//! version vector.
+//! Computes a record's contribution to its Merkle leaf: a keyed hash of bucket, key, versions and vector.
 //!
 //! - Ids of superseded operations are left out, since each node forgets them at its own time.
 //! - The value of a version that expires is left out too, since each replica removes it at its own
@@ -112,7 +111,7 @@ impl RecordHasher {
         self.hash_stored_bytes(store_key, shared.as_ref().unwrap_or(record))
     }
 
-    /// Returns a hash for a damaged record. It differs on every node, so the record never compares
+    /// Returns a hash for a corrupt record. It differs on every node, so the record never compares
     /// as equal.
     pub(crate) fn hash_corrupt_record(&mut self, key: &RecordKey) -> u64 {
         self.begin_record(key);

@@ -51,7 +51,7 @@ impl Replica {
         })
     }
 
-    /// Returns a write that syncs the store, unless all that a scan of these tokens has just seen is on disk.
+    /// Returns a write that forces an fsync, unless the records just scanned in `tokens` are already durable.
     pub(crate) fn sync_after_scan(&self, tokens: RangeInclusive<u64>) -> Option<Write> {
         let mut active = self.active_durable_states(tokens);
         let is_synced =

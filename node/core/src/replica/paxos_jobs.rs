@@ -31,19 +31,19 @@ pub(crate) struct Proposal {
     /// The bucket's lower bound for version numbers.
     pub(crate) version_floor: BucketVersionFloor,
     pub(crate) now_ms: u64,
-    /// False if the node cannot trust its wall clock. The replica then refuses proposals that need
+    /// False if the node cannot trust its wall clock. The replica then rejects proposals that need
     /// `now_ms`.
     pub(crate) is_time_confirmed: bool,
 }
 
-/// A replica's answer to a proposer.
+/// A replica's response to a proposer.
 #[derive(Clone, Debug)]
 pub(crate) enum AcceptorVote {
     /// The replica has promised the Paxos round. Contains its record at the time of the promise.
     Promised(Arc<StoredRecord>),
     /// The replica has accepted the state with this ballot: the proposed one, or a later one of its round.
     Accepted(Ballot),
-    /// The replica refuses, because it has promised this higher round.
+    /// The replica rejects, because it has promised this higher round.
     Rejected(Round),
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum AcceptorVote {
 pub(crate) enum PaxosResult {
     /// This replica's vote. A promise or an accepted state is on disk.
     Voted(AcceptorVote),
-    /// The local replica has computed the new state, and an answer for each operation. Its Paxos vote
+    /// The local replica has computed the new state, and a result for each operation. Its Paxos vote
     /// on that state follows separately. `ballot_hashes` identifies, by ballot hash, the earlier operations
     /// that the record remembered.
     Proposed {

@@ -1,6 +1,6 @@
 //! Per-key job queues, and the cancellation of queued jobs.
 //!
-//! Jobs queue while their record is being loaded. Puts and merges also queue when the key already has
+//! Jobs queue while their record is being read. Puts and merges also queue when the key already has
 //! [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then combined into one write
 //! (group commit).
 //!
@@ -20,7 +20,7 @@ use crate::model::limits::Limits;
 const QUEUED_BYTES_DIVISOR: usize = 4;
 
 impl Replica {
-    /// Starts, queues or refuses a job for a key that has work in progress.
+    /// Starts, queues or rejects a job for a key that has work in progress.
     pub(super) fn submit_to_active(
         &mut self,
         limits: &Limits,
@@ -44,13 +44,13 @@ impl Replica {
                 self.job_results
                     .push_back((caller, location.clone(), result));
             }
-            // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
+            // Never reject jobs on a hot key. Run the queue early if it is full, or if this job cannot wait.
             _ => return self.run_jobs(io_ids, location, entry, Some((caller, job))),
         }
         self.active_keys.insert(location, entry);
     }
 
-    /// Returns the limit that keeps a job out of a key's queue, if there is one.
+    /// Returns the limit that queuing this job would exceed, if any.
     pub(super) fn queue_limit(
         &self,
         limits: &Limits,
@@ -61,7 +61,7 @@ impl Replica {
             return Some(Limit::KeyQueue);
         }
         let bytes_max = limits.store_bytes_max / QUEUED_BYTES_DIVISOR;
-        // One key whose read hangs must leave room for the others.
+        // Limit each key to half of the budget, so that one stalled read cannot block all other keys.
         let is_full = self.queued_bytes > bytes_max || entry.queued_bytes > bytes_max / 2;
         (is_full && job.peer_value_bytes() > 0).then_some(Limit::StoreQueueBytes)
     }
@@ -80,7 +80,7 @@ impl Replica {
         location: Location,
         entry: Box<ActiveKey>,
     ) {
-        // The bytes of withdrawn jobs count until the queue starts.
+        // Cancelled jobs still count in `queued_bytes`, which only `run_jobs` resets.
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
             self.keep_active_or_cache(location, entry);
         } else {

@@ -1,4 +1,4 @@
-//! Builds the answer to another node's read of a record.
+//! Builds the response to another node's read of a record.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ use crate::{
     },
 };
 
-/// A reader names its own record only if that remembers this many operations. A shorter list is not
-/// worth hashing the record on both nodes.
+/// A read sends the hash of its cached record only if the record has this many recent operation ids. For
+/// smaller records, the bytes saved do not justify hashing on both nodes.
 const CACHED_HASH_OPS_MIN: usize = 8;
 
 impl Replica {
-    /// Returns a cached record that a read of this key should name, so that replicas with the same bytes
-    /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
+    /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
+    /// them. The record may be outdated, but it is used only if a replica confirms the hash.
     pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
         (stored.record.version_set.recent_op_count() >= CACHED_HASH_OPS_MIN)
             .then(|| Arc::clone(stored))
     }
 
-    /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
+    /// Builds the response to a peer's read. The response omits the values (a digest) if they exceed
     /// `digest_threshold` bytes. A suspect record, which may lack writes, is always sent whole: it does not
     /// count towards the quorum, but the reader needs its values. `accepted` says whether this replica
     /// has accepted a strong key's state in Paxos.

@@ -1,7 +1,7 @@
 //! The limit `record_bytes`: how large a client's write may make a record.
 //!
 //! The limits of each mode count values and fields. This one measures the encoded result, so it also covers
-//! whatever a mode stores besides. It never applies to merges, which must not lose an acknowledged write.
+//! the metadata of each mode. It never applies to merges, which must not lose an acknowledged write.
 //!
 //! Strong keys need no check: a record has one value and a bounded list of operations, and is never merged.
 

@@ -3,7 +3,7 @@
 //!
 //! The rules are those of Paxos. A replica promises a round only if it has promised and holds
 //! nothing above it, and accepts only states of rounds that it could still promise. Both are on disk
-//! before it answers, whatever the node's durability. A damaged record has lost its promise as well,
+//! before it responds, whatever the node's durability. A corrupt record has lost its promise as well,
 //! so it does neither until it is recovered.
 //!
 //! A copy from repair or a transfer is always stored if its ballot is greater, so that replicas
@@ -40,7 +40,7 @@ impl JobResult {
     }
 }
 
-/// A strong key's record on which this replica may vote, because it is undamaged and lacks no writes.
+/// A strong key's record on which this replica may vote, because it is intact and lacks no writes.
 /// `round_min` is the lowest Paxos round in which the replica may still vote.
 struct AcceptorRecord {
     version_set: VersionSet,
@@ -84,8 +84,8 @@ impl Replica {
             LocalRecord::Present(stored) => (stored.record.version_set.clone(), stored.record.vote),
             LocalRecord::Absent => (VersionSet::new(), None),
         };
-        // Garbage collection may have deleted the record together with its Paxos promise. Each collection
-        // raises the GC epoch above all such promises. So never vote in a round below it.
+        // Garbage collection may have deleted the record together with its Paxos promise. Each GC round
+        // raises the GC epoch above all such promises, so never vote in a Paxos round below the GC epoch.
         let gc_epoch = self.gc_epochs.of_slot(slot_of(location.key.token));
         let local = version_set.ballot().map(|ballot| ballot.round);
         let local = local.unwrap_or_else(|| Round::first(gc_epoch.get()));
@@ -97,7 +97,7 @@ impl Replica {
         })
     }
 
-    /// Delays the answer to the caller until this replica's vote is on disk.
+    /// Delays the response to the caller until this replica's vote is on disk.
     pub(super) fn reply_when_vote_durable(
         &mut self,
         location: &Location,
@@ -142,7 +142,7 @@ impl Replica {
     }
 
     /// Paxos phase 2: accepts a proposed state, unless a higher round was promised. `base` is empty unless
-    /// `incoming` is the outline of a delta.
+    /// `incoming` is a delta.
     pub(super) fn accept(
         &self,
         entry: &mut ActiveKey,
@@ -336,8 +336,8 @@ impl Replica {
         JobWait::ForNextWrite
     }
 
-    /// Replaces a strong key's damaged record with the newest state of the other owners. They have all
-    /// promised `round`, and so does this replica now: the damaged record may have held a promise that
+    /// Replaces a strong key's corrupt record with the newest state of the other owners. They have all
+    /// promised `round`, and so does this replica now: the corrupt record may have held a promise that
     /// nobody else knows.
     pub(super) fn recover_strong_record(
         &self,
@@ -386,7 +386,7 @@ fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
     entry.latest.version_set().and_then(VersionSet::ballot)
 }
 
-/// Stores a state from repair or transfer over a damaged record. The record stays suspect, so the
+/// Stores a state from repair or transfer over a corrupt record. The record stays suspect, so the
 /// replica does not vote on the key until the record is recovered from all other owners.
 fn overwrite_corrupt_record(
     entry: &mut ActiveKey,

@@ -1,4 +1,4 @@
-//! A broken invariant stops the replica, and no record of a peer does.
+//! Tests that the replica panics on a violated invariant, but never on a record from a peer.
 
 use quorate_wire::{BucketChange, BucketOptions, GetRequest, Mode, Request, UpdateKind};
 
@@ -24,7 +24,7 @@ fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
         .submit_for(Caller::Nobody, key, Job::Merge(merge));
 }
 
-/// Each mode has a bucket with its name.
+/// Returns the name of the test bucket that has this mode.
 fn bucket(mode: Mode) -> String {
     format!("{mode:?}")
 }

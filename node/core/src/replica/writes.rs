@@ -20,7 +20,7 @@ use crate::storage::{BucketId, IoId, RecordKey, Write, chunks};
 
 impl Replica {
     /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
-    /// batch also has the write `extra`. `callers` are answered when it completes.
+    /// batch also has the write `extra`. `callers` are notified when it completes.
     pub(super) fn store_latest_state(
         &mut self,
         io_ids: &mut u64,
@@ -39,7 +39,7 @@ impl Replica {
         self.range_trackers.on_write(location, &key);
         let new = entry.latest.bytes();
         let mut writes = match new {
-            // A hint is stored whole. It lives briefly, and is read to be sent.
+            // Hints are not split into chunks, because they are short-lived and always sent in full.
             Some(value) if location.is_hint() => {
                 let value = value.clone();
                 vec![Write::Put { table, key, value }]
@@ -63,8 +63,8 @@ impl Replica {
             (None, Some(_)) => WriteKind::Move,
         };
         writes.extend(extra);
-        // The whole record stays in memory until the write completes, however little of it is written. So
-        // does the durable one that it replaces.
+        // Charge for memory, not just for the bytes written: both the new record and the durable one that it
+        // replaces stay in memory until the write completes.
         let is_first = entry.writes.is_empty() && !location.is_hint();
         let replaced = entry.durable.bytes().filter(|_| is_first);
         let written: usize = writes.iter().map(Write::bytes).sum();
@@ -167,10 +167,10 @@ impl Replica {
         self.end_slice(io_ids);
     }
 
-    /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
+    /// Handles a write of the replica that a full disk has rejected; nothing of it was applied.
     ///
-    /// The state in memory is discarded, but a dot minted there may already have been sent to other
-    /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
+    /// The state in memory is discarded, but a dot allocated there may already have been sent to other
+    /// replicas. So every key must continue under a new actor id, or that dot could be allocated twice.
     pub(crate) fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
         self.dot_allocator.retire_actors();
         let WritePurpose::Records { records, .. } = self.release_write(io_id) else {
@@ -189,9 +189,9 @@ impl Replica {
         }
     }
 
-    /// Stops counting a write that the store has completed or refused, and returns what it was for.
+    /// Releases the accounting of a write that the store has completed or rejected, and returns its purpose.
     fn release_write(&mut self, io_id: IoId) -> WritePurpose {
-        // The head of a feed's log and the build of an index rely on the order across keys.
+        // Change feeds and index builds rely on writes completing in order, even across keys.
         assert!(
             self.last_completed_write < io_id,
             "writes complete in order"
@@ -226,7 +226,7 @@ impl Replica {
         work
     }
 
-    /// Takes a key out of the active ones, and its oldest write out of the key.
+    /// Removes a key from `active_keys`, and returns it together with its oldest in-flight write.
     fn take_oldest_write(
         &mut self,
         location: &Location,

@@ -1,6 +1,6 @@
 //! The context that each component of a node receives: cluster state, the local replica, and the outbox.
 //!
-//! [`SharedState`] owns this state. [`Cx`] borrows it for one call into one part.
+//! [`SharedState`] owns this state. [`Cx`] borrows it for one call into one component.
 
 mod timestamps;
 
@@ -44,23 +44,23 @@ use crate::{
     storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::lifecycle::Lifecycle},
 };
 
-/// A request of a client, or a piece of background work, as a state machine.
+/// The state machine of a client request or a background task.
 ///
 /// The trait is declared beside [`Cx`], through which one operation starts another.
 pub(crate) trait Operation: Any + Debug + Send {
     /// Handles one input.
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow;
 
-    /// Returns when the operation wants its next [`Input::Timeout`].
+    /// Returns when the operation's next [`Input::Timeout`] is due.
     fn wait(&self) -> Flow;
 
-    /// Returns what the operation is indexed by. It is asked once, when it starts.
+    /// Returns the properties by which the operation is indexed. Called once, when the operation starts.
     fn tags(&self) -> OpTags {
         OpTags::default()
     }
 }
 
-/// Everything that a part of the node may use besides its own state.
+/// The context of a call into a component: everything it may use besides its own state.
 #[derive(Debug)]
 pub(crate) struct Cx<'a> {
     pub(crate) now: Moment,
@@ -70,7 +70,7 @@ pub(crate) struct Cx<'a> {
     pub(crate) replica: &'a mut Replica,
     /// The read repairs in progress.
     pub(crate) repairs: &'a mut ReadRepairs,
-    /// How long peers take to answer.
+    /// The estimated response times of peers.
     pub(crate) latencies: &'a mut PeerLatencies,
     /// Decides which values have expired, and creates last-write-wins timestamps.
     clock: &'a mut HybridClock,
@@ -82,7 +82,7 @@ pub(crate) struct Cx<'a> {
     load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
-    /// New operations, on their way into the node's table.
+    /// Newly spawned operations that are not yet registered in the node's operation table.
     pub(super) spawned: &'a mut Vec<(OpHandle, Box<dyn Operation>)>,
 }
 
@@ -125,7 +125,7 @@ impl SharedState {
             wake_permits: WakePermits::default(),
             majorities: MajorityCache::default(),
             load: OpenRequests::default(),
-            // The first handle is in the lower half of their range, so that they never run out.
+            // Start operation handles in the lower half of their range, so that they never overflow.
             out: Outbox::new(
                 options.me,
                 rng.random::<u64>() >> (u64::BITS - RpcId::OPERATION_BITS + 1),
@@ -163,8 +163,7 @@ impl Cx<'_> {
         *self.load
     }
 
-    /// Counts a large record that a get has read as part of its request, like
-    /// [`reserve_memory`](Self::reserve_memory).
+    /// Calls [`reserve_memory`](Self::reserve_memory) for a record that a get has read.
     pub(crate) fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
@@ -173,11 +172,11 @@ impl Cx<'_> {
         self.reserve_memory(origin, record.bytes.len())
     }
 
-    /// Counts what a get or a query has read as part of its request, until the reply.
+    /// Charges a large result of a get or query to the request memory limit, until the reply is sent.
     ///
     /// # Errors
     ///
-    /// If the requests in progress hold too much already. The read must then end with this error.
+    /// `overloaded` if the requests in progress already use too much memory. The read must then fail.
     pub(crate) fn reserve_memory(
         &mut self,
         origin: &mut Origin,
@@ -186,15 +185,15 @@ impl Cx<'_> {
         if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
             && size > self.limits.digest_threshold as usize
         {
-            // Reads leave a quarter free, so that a flood of large ones refuses no write and no small read.
+            // Leave a quarter free, so that a flood of large reads cannot block writes or small reads.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
             return self.reserve_below(reads_max, bytes, size);
         }
         Ok(())
     }
 
-    /// Counts a large record that was read before a write, and adds its size to `reserved`. The caller must
-    /// [release](Self::release_memory) that sum. Fails like [`reserve_memory`](Self::reserve_memory).
+    /// Reserves memory for a large record read before a write, and adds its size to `reserved`, which the
+    /// caller must [release](Self::release_memory). Fails like [`reserve_memory`](Self::reserve_memory).
     pub(crate) fn reserve_memory_for_write(
         &mut self,
         reserved: &mut usize,
@@ -204,7 +203,8 @@ impl Cx<'_> {
         if record.bytes.len() <= UNCOUNTED_BYTES {
             return Ok(());
         }
-        // These reads continue during a flood of gets, and still leave room for small requests.
+        // The limit is higher than for gets, so they cannot starve writes, but leaves room for small
+        // requests.
         let bytes_max = self.limits.request_bytes_max / 8 * 7;
         self.reserve_below(bytes_max, reserved, record.bytes.len())
     }
@@ -219,7 +219,7 @@ impl Cx<'_> {
         reserved: &mut usize,
         size: usize,
     ) -> Result<(), ErrorBody> {
-        // A read's own records do not count here, so that one of any size can be read.
+        // Exclude this read's own reservations, so that a record of any size can be read.
         if self.load.bytes - *reserved >= bytes_max {
             let limit = Limit::RequestBytesInFlight;
             self.out.event(Event::Rejected { limit });
@@ -231,7 +231,7 @@ impl Cx<'_> {
         Ok(())
     }
 
-    /// Replies to a client or a peer. A client's request no longer counts towards the limits.
+    /// Replies to a client or a peer, and releases a client request's share of the admission limits.
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
             Origin::Client { id, bytes, urgency } => {
@@ -291,8 +291,8 @@ impl Cx<'_> {
         self.spawned.push((handle, Box::new(operation)));
     }
 
-    /// Runs `submit`, whose jobs share their read of the store and their write. Each job keeps its own checks
-    /// and its own result. Submit at most [`Limits::keys_per_slice`] jobs.
+    /// Runs `submit`, batching the jobs it submits into one store read and one write. Each job is still
+    /// checked and completed individually. Submit at most [`Limits::keys_per_slice`] jobs.
     pub(crate) fn batch_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
         self.replica.begin_slice();
         let result = submit(self);
@@ -445,8 +445,8 @@ impl Cx<'_> {
         }
     }
 
-    /// Returns true if a record that a peer has read under `gc_epoch` may be used. An older one may hold a
-    /// value whose tombstone is collected; the peer is then sent the current GC epoch.
+    /// Returns true if a record that a peer read under `gc_epoch` may be used. Otherwise sends the peer the
+    /// current GC epoch: its record may hold a value whose tombstone has been purged.
     pub(crate) fn check_gc_epoch(&mut self, from: NodeId, token: u64, gc_epoch: GcEpoch) -> bool {
         let is_current = self.replica.gc_epoch(token) <= gc_epoch;
         if !is_current {
@@ -455,7 +455,7 @@ impl Cx<'_> {
         is_current
     }
 
-    /// The replicas within reach, in the order to ask them: this node first, slow nodes last.
+    /// Returns the reachable replicas in order of preference: this node first, slow nodes last.
     pub(crate) fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
         let mut order: Nodes = replicas
             .iter()
@@ -483,14 +483,14 @@ impl Cx<'_> {
         if !self.cluster.is_in_remote_site(node) {
             return limit;
         }
-        // Few answers from another site are timed, but gossip knows how far away it is. A link that was
-        // stalled seems seconds long.
+        // Remote sites have few latency samples, so also use gossip's round-trip time. Cap it, because a past
+        // stall can inflate it to seconds.
         let round_trip = self.cluster.gossip.round_trip(node);
         let round_trip = round_trip.min(self.limits.replica_timeout_max);
         limit.max(round_trip + round_trip / 4 + self.limits.replica_timeout_min)
     }
 
-    /// A random duration below `bound`, to keep retries apart.
+    /// Returns a random duration below `bound`, to desynchronize retries.
     pub(crate) fn jitter(&mut self, bound: Duration) -> Duration {
         let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX).max(1);
         Duration::from_nanos(self.rng.random_range(0..nanos))
@@ -536,7 +536,7 @@ impl Cx<'_> {
         self.send_ring_message(to, RpcId(0), RingMessage::ClusterConfig(bytes));
     }
 
-    /// Refuses a message that was planned under another configuration.
+    /// Rejects a request that was sent under another configuration epoch, and returns ours to the sender.
     pub(crate) fn reject_stale_epoch(&mut self, to: NodeId, id: RpcId) {
         let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
         self.out

@@ -1,17 +1,16 @@
 //! The life cycle of derived tables: data that a node computes from its own records, and stores beside them.
-//! Today these are the Merkle sums, the secondary indexes, the logs of the change feed, and the due work.
+//! These are the Merkle hashes, the secondary indexes, the feed logs, and the schedule of expiry and GC work.
 //!
-//! A table implements [`DerivedTable`], which holds only its rule. [`DerivedTables`] gives every table the same
-//! guarantees:
+//! A table implements only its own logic, in [`DerivedTable`]. [`DerivedTables`] provides these guarantees:
 //!
-//! - **Atomicity.** A table's rows are in the batch of their record, whoever has changed that: a client, a
-//!   repair, a transfer or an expiry. Hints have no derived rows.
-//! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables see records and
-//!   no batches, so a batch may have any number of records.
-//! - **Full disks.** The store may refuse any batch, and still apply later ones. The table hears of it.
-//! - **Losses.** A table hears of each [`RecordLoss`]. The store keeps a marker of the loss, and the batch that
-//!   deletes the marker also invalidates the table on disk. So no crash leaves a table that looks complete.
-//! - **Maintenance.** A table has one store command in progress, and rests during a quarantine.
+//! - **Atomicity.** A table's rows are written in the same batch as their record, whether a client, a repair,
+//!   a transfer or an expiry changed the record. Hints have no derived rows.
+//! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables are called per
+//!   record, so a batch may contain any number of records.
+//! - **Full disks.** The store may reject any batch, and still apply later ones. The table is notified.
+//! - **Losses.** A table is notified of each [`RecordLoss`]. The batch that deletes the store's loss marker
+//!   also invalidates the table on disk, so an incomplete table cannot look complete after a crash.
+//! - **Maintenance.** A table has at most one store command in flight, and pauses during a quarantine.
 //!
 //! To add a table, implement the trait, give it a [`Table`], and list it in `Components::derived_tables`.
 //! `derived_tables/tests.rs` has a small example.
@@ -29,25 +28,25 @@ use crate::{
     storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, gap::RecordLoss},
 };
 
-/// How long maintenance waits if it cannot go on, because of a full disk or of damage.
+/// How long maintenance waits when it is blocked by a full disk or by corruption.
 pub(crate) const BACKOFF: Duration = Duration::from_secs(1);
 
-/// A table whose rows follow from this node's records.
+/// A table whose rows are computed from this node's records.
 pub(crate) trait DerivedTable: fmt::Debug {
     /// Takes the table's settings from the cluster configuration: at the start, and after each change.
     fn configure(&mut self, _cx: &Cx<'_>) {}
 
-    /// Adds the table's rows to the batch that writes a record. They must be right whichever of the
-    /// [earlier](RecordWrite::possible_prior_states) states the disk holds.
+    /// Adds the table's rows to the batch that writes a record. The rows must be correct for every
+    /// [state](RecordWrite::possible_prior_states) that the record may have on disk before this write.
     fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>);
 
-    /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
+    /// Handles the completion of the oldest staged write. `change` is `None` if the disk was full.
     fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {}
 
-    /// Stops trusting what the loss may have made wrong. A page that is being read will not be delivered.
+    /// Invalidates the state that the loss of records may affect. The result of a running scan is discarded.
     fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss);
 
-    /// Returns the write after which a later process does not trust it either. `None` if none is needed.
+    /// Returns the write that makes the invalidation survive a restart. `None` if none is needed.
     fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write>;
 
     /// Takes one step of background work, such as a build or a trim. `busy` is the time since the last
@@ -65,22 +64,22 @@ pub(crate) trait DerivedTable: fmt::Debug {
 pub(crate) enum Trigger<'a> {
     /// The table's wait is over, or it was configured or invalidated.
     Due,
-    /// The store has read the requested page. `more` is true if the range may go on.
+    /// The store has read the requested page. `more` is true if the range may have further rows.
     Scanned { page: ScanResult<'a>, more: bool },
     /// The store has applied the requested batch.
     Written,
-    /// A full disk has refused the requested batch.
+    /// The requested batch was rejected because the disk is full.
     Rejected,
 }
 
-/// What the background work of a table needs next.
+/// The next action of a table's background work.
 #[derive(Debug)]
 pub(crate) enum MaintenanceStep {
     Scan(Table, ScanBounds),
-    /// A batch. Unless it is empty, it completes after all writes that were staged before it.
+    /// Write a batch. Unless it is empty, it completes after all writes that were staged before it.
     Write(Vec<Write>),
     Wait(Duration),
-    /// Nothing, until the table is configured or invalidated.
+    /// Do nothing until the table is configured or invalidated.
     Idle,
 }
 
@@ -95,7 +94,7 @@ enum WaitingFor {
 #[derive(Clone, Copy, Debug)]
 struct MaintenanceTask {
     awaits: WaitingFor,
-    /// When the task is due next; or when it last was, while it awaits the store.
+    /// When the task is next due. While it waits for the store, when its current step began.
     due: Instant,
 }
 
@@ -108,7 +107,7 @@ impl MaintenanceTask {
     }
 }
 
-/// The task of each table, by the table's position in their list. An idle table has none.
+/// The maintenance task of each table, by its position in [`DerivedTables`]. An idle table has none.
 #[derive(Debug, Default)]
 pub(crate) struct MaintenanceSchedule(LiteMap<usize, MaintenanceTask>);
 
@@ -129,13 +128,13 @@ impl MaintenanceSchedule {
 
 /// All derived tables of a node, borrowed for one event.
 pub(crate) struct DerivedTables<'a> {
-    /// The order must be the same for each event.
+    /// Must always be in the same order, because `schedule` identifies tables by position.
     pub(crate) tables: SmallVec<[&'a mut dyn DerivedTable; 8]>,
     pub(crate) schedule: &'a mut MaintenanceSchedule,
 }
 
 impl DerivedTables<'_> {
-    /// Passes on the cluster configuration. Call it before any write is staged under that configuration.
+    /// Applies the cluster configuration to all tables. Call it before any write is staged under it.
     pub(crate) fn configure(self, cx: &Cx<'_>) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.configure(cx);
@@ -167,14 +166,14 @@ impl DerivedTables<'_> {
         cx.replica.count_derived_bytes(io_id, bytes);
     }
 
-    /// Passes on the end of the oldest staged write. `change` is `None` if a full disk has refused it.
+    /// Notifies all tables that the oldest staged write completed. `change` is `None` if the disk was full.
     pub(crate) fn on_write_finished(self, cx: &Cx<'_>, change: Option<&RecordChange>) {
         for table in self.tables {
             table.on_write_finished(cx, change);
         }
     }
 
-    /// Passes on a loss, and abandons the scans in progress: they may show what was lost.
+    /// Notifies all tables of a loss of records, and abandons running scans, which may return lost data.
     pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: RecordLoss) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
@@ -189,7 +188,7 @@ impl DerivedTables<'_> {
         }
     }
 
-    /// Completes the batch that deletes the store's marker of a loss.
+    /// Adds each table's invalidation to the batch that deletes the store's loss marker.
     pub(crate) fn invalidate_on_disk(self, loss: RecordLoss, batch: &mut Vec<Write>) {
         batch.extend(
             self.tables
@@ -219,7 +218,7 @@ impl DerivedTables<'_> {
         self.resume_maintenance(cx, Trigger::Written, WaitingFor::Write(io_id));
     }
 
-    /// Tells a table that a full disk has refused its batch.
+    /// Notifies a table that its batch was rejected because the disk is full.
     pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, io_id: IoId) {
         self.resume_maintenance(cx, Trigger::Rejected, WaitingFor::Write(io_id));
     }
@@ -249,14 +248,14 @@ impl DerivedTables<'_> {
     }
 }
 
-/// Runs one step of a table's maintenance, and starts what it asks for.
+/// Runs one step of a table's maintenance, and starts the scan, write or wait that the step returns.
 fn run_maintenance_step(
     table: &mut dyn DerivedTable,
     cx: &mut Cx<'_>,
     trigger: Trigger<'_>,
     began: Instant,
 ) -> Option<MaintenanceTask> {
-    // The end of the quarantine invalidates the table, and so wakes it.
+    // Go idle: the end of the quarantine invalidates the table, which schedules it again.
     if cx.replica.is_quarantining() {
         return None;
     }

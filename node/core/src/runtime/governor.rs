@@ -8,17 +8,17 @@
 //! job starves.
 //!
 //! Time is divided into measurement windows. In every 16 windows, all background jobs pause for two, so
-//! that the governor can measure latency without them. It never learns the usual latency while a job
-//! works, however long that takes.
+//! that the governor can measure the baseline latency. The baseline is never updated while a job runs,
+//! however long that takes.
 //!
-//! Missing copies are a risk to clients too. So rebuilds, ring changes and hints together get at least the
-//! *transfer share*. Their pages are charged by size. On a busy node, a page spends most of its time in
-//! queues behind requests, and a pause in proportion to that time would slow the job down twice.
+//! Missing replicas also endanger clients, so rebuilds, ring changes and hints together get at least the
+//! *transfer share*. Their steps are charged by size rather than duration. On a busy node, a step mostly
+//! waits in queues behind requests, and a pause proportional to that time would penalize the job twice.
 //!
-//! Distance is not load. A request may take a few round trips to the farthest member without being
-//! slow, and the time that a step of a job spends on the network is rest, not work.
+//! Network latency does not count as load. A request may take a few round trips to the farthest member
+//! without counting as slow, and a job's time on the network counts as part of its pause.
 //!
-//! Not decided here: which jobs there are, how large a step is, and limits in bytes.
+//! The jobs choose their own step sizes and byte limits.
 
 mod latency;
 
@@ -30,7 +30,7 @@ use quorate_wire::Response;
 use self::latency::RequestLatency;
 use crate::model::transfer_share::TransferShare;
 
-/// The share of time that background work may take is given in thousandths; this is all of the time.
+/// A time share of 100 %. Shares are given in thousandths.
 pub(crate) const SHARE_ALL: u32 = 1_000;
 const SHARE_MIN: u32 = 20;
 /// How much background work's share of the time grows in each measurement window without overload,
@@ -43,29 +43,29 @@ const CYCLE_WINDOWS: u32 = 16;
 const PAUSED_WINDOWS: u32 = 2;
 /// A background job's step can still slow down requests for this many measurement windows afterwards.
 const COOLDOWN_WINDOWS: u32 = 1;
-/// The node is idle after this many measurement windows in which it answered no request.
+/// The node counts as idle after this many measurement windows without a completed request.
 const IDLE_WINDOWS: u32 = 25;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
 /// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
 
-/// The time that a page is charged for each record and each KiB: about what the storage engine needs.
+/// The time charged to a transfer per record and per KiB: roughly the cost in the storage engine.
 const COST_PER_RECORD: Duration = Duration::from_micros(6);
 const COST_PER_KIB: Duration = Duration::from_micros(6);
 
-/// A page that a rebuild, a ring change or hinted handoff has moved.
+/// One batch of records moved by a rebuild, a ring change or hinted handoff.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferStep {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
-    /// When the work on the page began. The time since then counts towards the pause.
+    /// When the step began. The time since then is deducted from the pause.
     pub(crate) started_at: Instant,
-    /// The share of its time that the other node grants, in thousandths.
+    /// The share of the peer's time that the transfer may use, in thousandths.
     pub(crate) peer_share: u32,
 }
 
-/// The kind of a client's request. Each has its own usual latency.
+/// The kind of a client's request. Each kind has its own baseline latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
     Get = 0,
@@ -75,8 +75,7 @@ pub(crate) enum RequestKind {
 }
 
 impl RequestKind {
-    /// Returns the kind of request that this response answers. `None` if the governor does not
-    /// track its latency.
+    /// Returns the kind of request that produced this response. `None` if its latency is not tracked.
     pub(crate) const fn of(response: &Response) -> Option<Self> {
         if let Response::Got(got) = response {
             let is_strong = got.version.is_some();
@@ -103,7 +102,7 @@ impl RequestKind {
 pub(crate) enum BackgroundJob {
     /// Comparing records with other replicas.
     AntiEntropy = 0,
-    /// Reading all stored records, to build Merkle trees and to find damage.
+    /// Reading all stored records, to build Merkle trees and to find corruption.
     Scrub = 1,
     /// Removing expired values.
     Expiry = 2,
@@ -120,9 +119,9 @@ pub(crate) const JOB_NAMES: [&str; 5] = ["compare", "scrub", "expiry", "transfer
 #[derive(Debug)]
 pub(crate) struct Governor {
     share: u32,
-    /// The least share of rebuilds, ring changes and hints.
+    /// The minimum time share for rebuilds, ring changes and hinted handoff.
     pub(crate) transfer_share: TransferShare,
-    /// The pages moved so far have used up their share of the time until then.
+    /// The earliest start of the next transfer step that keeps transfers within their time share.
     next_transfer_at: Instant,
     /// The round trip to the farthest member.
     round_trip_max: Duration,
@@ -134,7 +133,7 @@ pub(crate) struct Governor {
     job_ran_in_window: bool,
     /// Measurement windows since a background job last worked.
     windows_since_job: u32,
-    /// Measurement windows since the node last answered a request.
+    /// Measurement windows since the node last completed a request.
     idle_windows: u32,
     /// Total time of the steps of each job, in microseconds.
     spent_us: [u64; JOB_NAMES.len()],
@@ -247,8 +246,8 @@ impl Governor {
         self.untracked_pause(step)
     }
 
-    /// Returns how long a rebuild, a ring change or hinted handoff must pause after a page. All their pages
-    /// have one budget, however many move at once.
+    /// Returns how long a rebuild, a ring change or hinted handoff must pause after a step. All concurrent
+    /// transfers share one budget.
     pub(crate) fn pause_after_transfer(&mut self, now: Instant, step: TransferStep) -> Duration {
         let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let cost = COST_PER_RECORD * times(step.records) + COST_PER_KIB * times(step.bytes >> 10);
@@ -261,13 +260,13 @@ impl Governor {
         if share >= SHARE_ALL || cost.is_zero() {
             return Duration::ZERO;
         }
-        // The pauses for measurements must not come out of the share. They begin a window early, and may
-        // end a window late.
+        // Compensate for the measurement pauses, so that they do not reduce the share. They begin a window
+        // early, and may end a window late.
         let period =
             cost * SHARE_ALL / share * (CYCLE_WINDOWS - PAUSED_WINDOWS - 2) / CYCLE_WINDOWS;
         self.next_transfer_at = self.next_transfer_at.max(step.started_at) + period;
         if self.next_transfer_at <= now {
-            // The job gets less than its share as it is.
+            // The job is already using less than its share.
             return Duration::ZERO;
         }
         self.next_transfer_at
@@ -311,7 +310,7 @@ mod tests {
         Instant::START + Duration::from_millis(ms)
     }
 
-    /// Returns the percentage of a minute for which an overloaded node moves pages, if each takes `step_ms`.
+    /// Returns the percentage of time that transfers get on an overloaded node, if each step takes `step_ms`.
     fn transfer_time_percent(percent: u8, step_ms: u64) -> u128 {
         let mut governor = Governor {
             share: SHARE_MIN,
@@ -529,6 +528,6 @@ mod tests {
         };
         assert_eq!(pause(0, SHARE_ALL), 0);
         assert_eq!(pause(100, SHARE_ALL / 2), 9);
-        assert_eq!(pause(200, 0), 18, "the transfer share is the least");
+        assert_eq!(pause(200, 0), 18, "the transfer share is the minimum");
     }
 }

@@ -1,9 +1,9 @@
-//! The table of the operations in progress: requests of clients, and work that the node does by itself.
+//! The table of operations in progress: client requests and the node's background tasks.
 //!
-//! An [`Operation`] is a state machine. The table gives it one [`Input`] at a time, and keeps its timeout.
-//! The id of each request to a peer contains the operation's handle, so replies find their way back. Only a
-//! new cluster configuration concerns all operations; every other input finds its own through an index.
-//! Waiters can be very many, so that configuration and their timeouts reach them in slices.
+//! An [`Operation`] is a state machine. The table passes it one [`Input`] at a time, and tracks its timeout.
+//! Each RPC id contains the operation's handle, by which replies are routed. A new cluster configuration is
+//! delivered to all operations; every other input is routed through an index. Long polls (*waiters*) can be
+//! very numerous, so configuration changes and timeouts are delivered to them in batches.
 //!
 //! To add an operation, implement the trait, ask peers through a `Gather`, and start it with [`Cx::spawn`].
 
@@ -31,9 +31,9 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The shortest time between two timeouts of an operation. One that asks for a past instant would spin.
+/// The minimum time between two timeouts of an operation, so that a past deadline cannot cause a busy loop.
 const TIMEOUT_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// The most operations that are woken at once. Other inputs get their turn before the next slice.
+/// The maximum number of operations woken in one batch. Other inputs are handled between batches.
 const WAKE_BATCH_MAX: usize = 512;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ struct OperationEntry {
     operation: Box<dyn Operation>,
     timeout: Instant,
     tags: OpTags,
-    /// The number of configurations that the operation has been told of.
+    /// The value of `Operations::config_changes` when this operation last saw the configuration.
     config_changes: u64,
 }
 
@@ -63,21 +63,21 @@ pub(crate) struct Operations {
     running: BTreeMap<OpHandle, OperationEntry>,
     by_timeout: Index<Instant>,
     by_request: Index<RequestId>,
-    /// The order of the types differs between builds, and must not reach an output.
+    /// The order of `TypeId`s differs between builds, so for determinism it must not affect any output.
     by_kind: LiteMap<TypeId, Index<GcSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
     forwarded_count: usize,
     /// How often the cluster configuration has changed.
     config_changes: u64,
-    /// From this handle on, waiters may not know the newest configuration.
+    /// The first operation that may not yet have been notified of the latest configuration change.
     replan_from: Option<OpHandle>,
-    /// When the next slice begins, if the last one has left work.
+    /// When to wake the next batch of operations, if the last batch did not cover them all.
     next_batch_at: Option<Instant>,
 }
 
 impl Operations {
-    /// Adds an operation. Unlike after [`Cx::spawn`], it can be looked up at once.
+    /// Adds an operation. Unlike with [`Cx::spawn`], it can be looked up immediately.
     pub(crate) fn register(&mut self, handle: OpHandle, operation: impl Operation) {
         self.insert(handle, Box::new(operation));
     }
@@ -147,10 +147,10 @@ impl Operations {
         }
     }
 
-    /// Gives an input to an operation, unless that has ended.
+    /// Passes an input to an operation, if it is still running.
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
-        // A request can outlive this operation, and must not blame a node for a reply that was not needed.
+        // Record the reply even if the operation has ended, or its request's timeline would blame the peer.
         if let Some((node, kind)) = input.completed_call(cx.cluster.me) {
             cx.out.activity.on_response(cx.now.mono, handle, node, kind);
         }
@@ -160,7 +160,7 @@ impl Operations {
         let is_timeout = matches!(input, Input::Timeout);
         if running.config_changes != self.config_changes {
             self.replan(cx, handle);
-            // The new plan has its own timeout.
+            // Replanning has set a new timeout, so an expired one is dropped.
             if !is_timeout {
                 self.step(cx, handle, input);
             }
@@ -187,7 +187,7 @@ impl Operations {
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
     }
 
-    /// Tells an operation that a node has refused the request `id` as [stale](ReplyBody::StaleEpoch).
+    /// Notifies an operation that a node rejected request `id` for a [stale epoch](ReplyBody::StaleEpoch).
     pub(crate) fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
         let body = ReplyBody::StaleEpoch;
         self.step(cx, OpHandle::of(id), Input::Reply(Reply { from, id, body }));
@@ -204,7 +204,7 @@ impl Operations {
         self.next_batch_at.or(first)
     }
 
-    /// Wakes a slice of the operations that are due.
+    /// Wakes up to `WAKE_BATCH_MAX` operations whose timeout has expired.
     pub(crate) fn wake_due(&mut self, cx: &mut Cx<'_>) {
         self.replan_batch(cx);
         for _ in 0..WAKE_BATCH_MAX {
@@ -220,7 +220,7 @@ impl Operations {
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
     ///
-    /// A read ends at once. A write that has not created a version yet ends too, and is certainly not
+    /// A read ends immediately. A write that has not created a version yet ends too, and is certainly not
     /// applied. A write that has created its version continues to its replicas, as if the client had
     /// died. Forwarded writes and operators' requests run until their own deadlines.
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
@@ -258,7 +258,7 @@ impl Operations {
         self.next_batch_at = self.replan_from.map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
     }
 
-    /// Tells an operation of the newest configuration, unless it knows that.
+    /// Notifies an operation of the latest configuration change, unless it was already notified.
     fn replan(&mut self, cx: &mut Cx<'_>, handle: OpHandle) {
         if let Some(running) = self.running.get_mut(&handle)
             && running.config_changes != self.config_changes
@@ -300,7 +300,7 @@ impl Operations {
         self.proposers.get(key).copied()
     }
 
-    /// Returns the damaged records that are being recovered, each with its operation.
+    /// Returns the corrupt records that are being recovered, each with its operation.
     pub(crate) const fn recoveries(&self) -> &BTreeMap<RecordKey, OpHandle> {
         &self.recoveries
     }
@@ -315,7 +315,7 @@ impl Operations {
         running.is_some_and(|running| running.tags.counts_local_acks)
     }
 
-    /// Returns how many operations serve the clients of other nodes.
+    /// Returns the number of operations that serve requests forwarded by other nodes.
     pub(crate) const fn forwarded_count(&self) -> usize {
         self.forwarded_count
     }

@@ -1,4 +1,4 @@
-//! What goes into a step of an operation, and what comes out.
+//! The inputs and results of an operation's state machine.
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
@@ -21,26 +21,26 @@ use crate::{
 pub(crate) enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
-    /// Another part of this node has finished work for the operation.
+    /// Another component of this node has finished work for the operation.
     Notice(Notice),
-    /// The instant in the operation's last [`Flow`] has come.
+    /// The timeout that the operation returned in its last [`Flow`] has expired.
     Timeout,
-    /// The client no longer waits. It must still get exactly one response, now or later.
+    /// The client has cancelled the request. It must still get exactly one response, now or later.
     Cancel,
     /// The node has adopted a new cluster configuration, so keys may have other owners.
     ConfigChanged,
-    /// The GC epoch has risen in the operation's [`GcSlots`]. Records that it has read may hold deleted values,
-    /// and peers refuse them.
+    /// The GC epoch has risen in the operation's [`GcSlots`]. Records that it has read may hold deleted
+    /// values, and peers reject them.
     GcEpochRaised,
 }
 
 impl Input {
-    /// Returns the call that this input ends, for the timeline of its request.
+    /// Returns the peer or disk call that this input completes, for the request's timeline.
     pub(super) fn completed_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => Some((reply.from, CallKind::of_reply(message)?)),
-                // Other calls are repeated to the same node, whose next reply ends them.
+                // Only a forward ends here. Other calls are resent to the same node, and stay open.
                 ReplyBody::StaleEpoch => Some((reply.from, CallKind::Forward)),
             },
             Self::Notice(Notice::JobDone(done)) => {
@@ -69,7 +69,7 @@ pub(crate) struct Reply {
     pub(crate) body: ReplyBody,
 }
 
-/// What a node has replied.
+/// The body of a node's reply.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -77,8 +77,8 @@ pub(crate) struct Reply {
 )]
 pub(crate) enum ReplyBody {
     Message(Message),
-    /// The node has refused the request, because their configurations differed. This node has the newer one
-    /// by now, and the operation has had its [`Input::ConfigChanged`].
+    /// The peer rejected the request because the configurations differed. This node now has the newer one,
+    /// and the operation has already received any [`Input::ConfigChanged`].
     StaleEpoch,
 }
 
@@ -92,15 +92,15 @@ impl Reply {
     }
 }
 
-/// Whether an operation goes on.
+/// Whether an operation continues after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
-    /// It goes on, and wants a timeout at this instant.
+    /// The operation continues, with a timeout at this instant.
     WaitUntil(Instant),
     Finished,
 }
 
-/// What the node must know of an operation in order to find it without a search.
+/// The properties by which the operation table indexes an operation.
 #[derive(Debug, Default)]
 pub(crate) struct OpTags {
     /// The client's request whose cancellation causes an [`Input::Cancel`].
@@ -113,8 +113,8 @@ pub(crate) struct OpTags {
     /// True if local writes count towards a quorum. Their results are then held back while the node may not
     /// acknowledge writes.
     pub(crate) counts_local_acks: bool,
-    /// True for all operations of a type that mostly sleeps. Their [`Input::ConfigChanged`] may come a moment late,
-    /// but before any other input.
+    /// True for long polls; must be the same for all operations of a type. Their [`Input::ConfigChanged`] may
+    /// be slightly delayed, but precedes any other input.
     pub(crate) is_waiter: bool,
 }
 
@@ -149,16 +149,16 @@ impl GcSlots {
     }
 }
 
-/// A role that only one operation of a node has for a key.
+/// A role that at most one operation per node and key may have.
 #[derive(Debug)]
 pub(crate) enum ExclusiveRole {
     /// The Paxos proposer of a strong key.
     Proposer(RecordKey),
-    /// The recovery of a damaged record.
+    /// The recovery of a corrupt record.
     Recovery(RecordKey),
 }
 
-/// Returns the error with which a read answers [`Input::Cancel`].
+/// Returns the error with which a read responds to [`Input::Cancel`].
 pub(crate) fn cancelled_error() -> ErrorBody {
     ErrorBody::new(
         ErrorCode::Unavailable,

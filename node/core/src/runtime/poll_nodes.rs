@@ -1,7 +1,7 @@
-//! Makes the same call to many nodes, and reports their answers to an operator.
+//! Sends the same call to many nodes, and reports their responses to an operator.
 //!
-//! A survey ends when all nodes that are up have answered, or at its deadline. A lost request is not
-//! repeated, because the operator's CLI command asks again.
+//! A poll ends when all nodes that are up have responded, or at its deadline. Lost requests are not resent,
+//! because the CLI retries.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Starts a survey. At its end, `report` builds the response; the silent nodes are still pending then.
+/// Starts a poll. At its end, `report` builds the response; unresponsive nodes are then still pending.
 pub(crate) fn poll_nodes<C: Call + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,

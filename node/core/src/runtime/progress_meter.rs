@@ -1,7 +1,7 @@
 //! Measures a long job: bytes done, rate, and time left.
 //!
-//! No job knows its bytes in advance. But keys are hashed, so the part of its tokens that a job has covered
-//! is about the part of its work.
+//! A job's total bytes are not known in advance. But keys are hashed, so the fraction of the token range
+//! covered approximates the fraction of the work done.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ struct Sample {
 }
 
 impl ProgressMeter {
-    /// Begins to measure a job that has come this far: zeros, unless it resumes.
+    /// Starts measuring from the given progress, which is zero unless the job is being resumed.
     pub(crate) const fn new(now: Instant, bytes: u64, millionths: u32) -> Self {
         let sample = Sample {
             at: now,
@@ -57,7 +57,7 @@ impl ProgressMeter {
         }
     }
 
-    /// The bytes done. A job stores them with its cursor.
+    /// Returns the bytes processed so far. A job persists this count with its cursor.
     pub(crate) const fn bytes(&self) -> u64 {
         self.latest.bytes
     }
@@ -88,7 +88,7 @@ impl ProgressMeter {
     }
 }
 
-/// Returns the part of all tokens that lies below `token`, in millionths.
+/// Returns the fraction of the token space below `token`, in millionths.
 pub(crate) fn millionths_below(token: u64) -> u32 {
     u32::try_from((u128::from(token) * u128::from(MILLION)) >> u64::BITS).unwrap_or(MILLION)
 }

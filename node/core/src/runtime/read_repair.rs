@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// The result of a read, which a stale replica is to merge.
+/// The merged result of a read, to be sent to a stale replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RepairRecord<'a> {
     pub(crate) record_key: &'a RecordKey,
@@ -94,7 +94,7 @@ impl ReadRepairs {
             }
             return;
         }
-        // Repairs that nobody waits for must leave room for those that hold up a read.
+        // Background repairs may use only half of the limit, to leave capacity for those that block a read.
         let limit = cluster
             .limits
             .repairs_max
@@ -153,7 +153,7 @@ impl ReadRepairs {
         out.send(replica, TrafficClass::Data, message);
     }
 
-    /// Handles a replica's verdict on a repair. False if `id` belongs to no repair in progress.
+    /// Handles a replica's acknowledgement of a repair. False if `rpc` belongs to no repair in progress.
     pub(crate) fn on_verdict(
         &mut self,
         out: &mut Outbox,
@@ -176,11 +176,11 @@ impl ReadRepairs {
         true
     }
 
-    /// Resends a repair that got no answer or was refused under an older ring. False if `id`
-    /// belongs to no repair in progress.
+    /// Resends a repair that got no response or was rejected for a stale epoch. False if `rpc` belongs to no
+    /// repair in progress.
     ///
-    /// If the node no longer owns the key, the repair fails: once the node has deleted the keys
-    /// that it lost, nothing would move the record from there to an owner.
+    /// The repair fails if the recipient no longer owns the key: after its cleanup has ended, nothing would
+    /// move the record from there to an owner.
     pub(crate) fn resend(
         &mut self,
         cluster: &Cluster,
@@ -212,7 +212,7 @@ impl ReadRepairs {
         true
     }
 
-    /// Fails the repairs that got no answer in time.
+    /// Fails the repairs that got no response in time.
     pub(crate) fn expire(&mut self, out: &mut Outbox, now: Instant) {
         let stale = self
             .running
@@ -237,7 +237,7 @@ impl ReadRepairs {
         }
     }
 
-    /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
+    /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just purged.
     /// These repairs may carry deleted values.
     pub(crate) fn cancel_in_slot(&mut self, slot: u8) {
         let first = RecordKey::first(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));

@@ -1,11 +1,11 @@
-//! Who waits for the result of an operation, and how many clients wait.
+//! The recipients of operations' responses, and the accounting of client requests in progress.
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{effect::api::RequestId, message::RpcId, replica::OpHandle};
 
-/// The recipient of an operation's answer.
+/// The recipient of an operation's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Client {
@@ -17,7 +17,7 @@ pub(crate) enum Origin {
         node: NodeId,
         rpc: RpcId,
     },
-    /// A query, a page of a feed or a waiter of this node, which reads as a client would.
+    /// A query, feed request or long poll on this node, which has issued the read as a subrequest.
     Query {
         query: OpHandle,
         number: usize,
@@ -25,14 +25,14 @@ pub(crate) enum Origin {
     },
 }
 
-/// What the duration of a client's request says about this node's load.
+/// Whether a request is latency-sensitive. Only the latency of urgent requests indicates the node's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestUrgency {
-    /// The client wants an answer at once. The request arrived at this instant.
+    /// The client needs a prompt response. The request arrived at this instant.
     Urgent(Instant),
-    /// Nobody waits for this request.
+    /// The client has marked the request as background work.
     Background,
-    /// The request mostly waits for a change, and has a limit of its own.
+    /// The request mostly waits for a change, and has a separate admission limit.
     LongPoll,
 }
 

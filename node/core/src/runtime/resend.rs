@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quorate_gossip::Instant;
 
-/// Decides when an unanswered message, or a failed attempt, is repeated.
+/// Schedules the retries of a message that got no response, or of a failed attempt.
 ///
 /// The caller [`start`](Self::start)s the timer with the first attempt, and calls
-/// [`back_off`](Self::back_off) with each repetition. A caller that adds jitter computes the
+/// [`back_off`](Self::back_off) with each retry. A caller that adds jitter computes the
 /// instant from [`double_pause`](Self::double_pause), and sets it with [`set_due`](Self::set_due).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResendTimer {
@@ -35,12 +35,12 @@ impl ResendTimer {
         Self::new(pause).with_max_pause(pause)
     }
 
-    /// Sets the shortest pause after a repetition. The first pause may be shorter.
+    /// Sets the shortest pause after a retry. The first pause may be shorter.
     pub(crate) const fn with_min_pause(self, pause_min: Duration) -> Self {
         Self { pause_min, ..self }
     }
 
-    /// Sets the longest pause after a repetition. An operation with a deadline needs no ceiling.
+    /// Sets the longest pause after a retry. An operation with a deadline needs no ceiling.
     pub(crate) const fn with_max_pause(self, pause_max: Duration) -> Self {
         Self { pause_max, ..self }
     }

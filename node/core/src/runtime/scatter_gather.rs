@@ -1,12 +1,12 @@
 //! Scatter and gather: sends requests to several nodes, and collects their replies.
 //!
-//! A [`Gather`] keeps the books, so that a protocol holds only its rule: whom to ask, which replies count,
-//! and when they are enough. It works in *rounds*, each with its own request id. In a round, a node is first
-//! unasked, then *pending*, and then has *answered*. Only the reply of a pending node to the current round
-//! reaches the protocol. So a late, duplicate or unrequested reply never counts.
+//! A [`Gather`] does the bookkeeping, so that a protocol only decides which nodes to call, which replies
+//! count, and how many are enough. It works in *rounds*, each with its own request id. A called node is
+//! *pending* until its response is recorded. Only a pending node's reply in the current round reaches the
+//! protocol, so late, duplicate and unrequested replies never count.
 //!
-//! A request is sent again when the timer is due, and at once if it was refused for a stale ring epoch.
-//! Restarting or dropping a `Gather` cancels its requests. The nodes are not told, and may still serve them.
+//! A request is resent when the timer is due, or immediately if it was rejected for a stale ring epoch.
+//! Restarting or dropping a `Gather` cancels its requests locally; the recipients may still execute them.
 
 use std::time::Duration;
 
@@ -25,11 +25,11 @@ use crate::{
     replica::OpHandle,
 };
 
-/// A request that has no answer yet.
+/// A request that has no response yet.
 #[derive(Debug)]
 pub(crate) struct PendingCall<C> {
     pub(crate) call: C,
-    /// When the node was asked. Resending does not change it.
+    /// When the request was first sent. Resending does not change it.
     pub(crate) sent_at: Instant,
 }
 
@@ -39,8 +39,8 @@ enum CallState<C, A> {
     Responded(A),
 }
 
-/// The calls of type `C` that an operation has made in its current round. An *answer*, of type `A`, is what
-/// the operation keeps of a reply.
+/// The calls of type `C` that an operation has made in its current round. `A` is the *response*: the part of
+/// each reply that the operation stores.
 #[derive(Debug)]
 pub(crate) struct Gather<C: Call, A = <C as Call>::Reply> {
     id: RpcId,
@@ -49,7 +49,7 @@ pub(crate) struct Gather<C: Call, A = <C as Call>::Reply> {
 }
 
 impl<C: Call, A> Gather<C, A> {
-    /// Returns a first round in which nobody is asked. Replies go to `operation`.
+    /// Creates a `Gather` with no calls. Replies will be routed to `operation`.
     pub(crate) const fn new(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id(),
@@ -58,8 +58,8 @@ impl<C: Call, A> Gather<C, A> {
         }
     }
 
-    /// Returns a second `Gather` for an operation that makes two kinds of calls at once. Its ids differ from
-    /// the first one's, so [`is_current_rpc`](Self::is_current_rpc) tells their replies apart.
+    /// Creates a second `Gather` for an operation that makes two kinds of calls concurrently. Its ids differ
+    /// from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
     pub(crate) fn secondary(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id().farthest_round(),
@@ -67,15 +67,15 @@ impl<C: Call, A> Gather<C, A> {
         }
     }
 
-    /// Begins the next round: forgets all requests and answers, and stops the timer.
+    /// Begins the next round: discards all requests and responses, and stops the timer.
     pub(crate) fn restart(&mut self) {
         self.id = self.id.next_round();
         self.nodes.clear();
         self.timer = None;
     }
 
-    /// Sends a request to a node, which may be this one. Replaces the node's earlier request or answer. A
-    /// reply to that request may still be accepted, since both are of one round.
+    /// Sends a request to a node, which may be this one, replacing the node's earlier request or response. A
+    /// reply to the earlier request may still be accepted, since both have the round's id.
     pub(crate) fn call(&mut self, cx: &mut Cx<'_>, node: NodeId, call: C) {
         self.send(cx, node, &call);
         self.mark_pending(cx, node, call);
@@ -95,7 +95,7 @@ impl<C: Call, A> Gather<C, A> {
         }
     }
 
-    /// Like [`call`](Self::call) for a node that was asked in another way. `call` is sent only as a repetition.
+    /// Marks a node as pending whose request was sent by other means. `call` is used only for resends.
     pub(crate) fn mark_pending(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
         let sent_at = cx.now.mono;
         self.nodes
@@ -107,8 +107,8 @@ impl<C: Call, A> Gather<C, A> {
         cx.out.send(node, call.class(), message);
     }
 
-    /// Returns the sender and the content of a reply, if this round waits for it. The sender stays pending
-    /// until its answer is [recorded](Self::record).
+    /// Returns the sender and body of a reply, if the current round awaits it. The sender stays pending until
+    /// its response is [recorded](Self::record).
     pub(crate) fn accept(&self, cx: &mut Cx<'_>, reply: Reply) -> Option<(NodeId, C::Reply)> {
         let from = reply.from;
         let pending = self
@@ -120,7 +120,7 @@ impl<C: Call, A> Gather<C, A> {
         Some((from, reply.into_reply_to::<C>()?))
     }
 
-    /// Sets a node's answer. The node need not have been asked: the local replica answers without a message.
+    /// Stores a node's response. No prior call is required: the local replica responds without a message.
     pub(crate) fn record(&mut self, node: NodeId, response: A) {
         self.nodes.insert(node, CallState::Responded(response));
     }
@@ -182,7 +182,7 @@ impl<C: Call, A> Gather<C, A> {
         id == self.id
     }
 
-    /// True if the node is pending or has answered.
+    /// True if the node is pending or has responded.
     pub(crate) fn was_called(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
@@ -191,7 +191,7 @@ impl<C: Call, A> Gather<C, A> {
         self.response(node).is_some()
     }
 
-    /// True if the nodes that have answered meet the quorum.
+    /// True if the nodes that have responded meet the quorum.
     pub(crate) fn meets_quorum(&self, quorum: &Quorum) -> bool {
         quorum.is_met(|node| self.has_responded(node))
     }
@@ -201,12 +201,12 @@ impl<C: Call, A> Gather<C, A> {
         self.pending().next().is_none()
     }
 
-    /// Returns the nodes that are pending or have answered. All iterators are in the order of node ids.
+    /// Returns the nodes that are pending or have responded. All iterators are in the order of node ids.
     pub(crate) fn called_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.nodes.keys().copied()
     }
 
-    /// Returns the nodes that were asked, and have not answered.
+    /// Returns the nodes that were called and have not responded.
     pub(crate) fn pending(&self) -> impl Iterator<Item = NodeId> {
         self.pending_requests().map(|(node, _)| node)
     }
@@ -245,7 +245,7 @@ impl<C: Call, A> Gather<C, A> {
             })
     }
 
-    /// Ends the round, and returns its answers. The id stays until the next [`restart`](Self::restart).
+    /// Ends the round, and returns its responses. The id is unchanged until [`restart`](Self::restart).
     pub(crate) fn take_responses(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();

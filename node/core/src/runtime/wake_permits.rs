@@ -1,7 +1,7 @@
-//! Tames the thundering herd of waiters and feed pages.
+//! A semaphore that prevents a thundering herd of long polls and feed requests.
 //!
-//! One write can wake thousands of them. If all read at once, they would overflow the queues of the replicas,
-//! and delay every other request. So an operation needs a permit while it is awake, and queues for it.
+//! One write can wake thousands of them. If all read simultaneously, they would overflow the replicas' queues
+//! and delay every other request. So a woken operation must queue for a permit before it reads.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,10 +12,10 @@ use quorate_gossip::Instant;
 
 use crate::replica::OpHandle;
 
-/// After this time a permit may be revoked, so that silent replicas do not block the readers of others.
+/// A permit may be revoked after this time, so that reads from unresponsive replicas do not block others.
 const PERMIT_TTL: Duration = Duration::from_secs(1);
 
-/// The waiting operations that are awake, and those that want to be.
+/// The long polls that hold a permit to read, and those queued for one.
 #[derive(Debug, Default)]
 pub(crate) struct WakePermits {
     /// The holders of permits, and when they got them.
@@ -57,7 +57,7 @@ impl WakePermits {
         None
     }
 
-    /// Revokes old permits. Their holders go on without one.
+    /// Revokes expired permits. Their holders continue without one.
     pub(crate) fn expire_permits(&mut self, now: Instant) {
         self.holders.retain(|_, since| now < *since + PERMIT_TTL);
     }

@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
+/// Applies admission control. Returns the request's bytes for the memory limit, or the limit it exceeds.
 pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
     let (bytes, _) = size_and_error_suffix(request);
     let rejects = |drains: Option<Instant>| {
@@ -56,7 +56,7 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     Ok(bytes)
 }
 
-/// Returns what the duration of a request that arrives now says about the load.
+/// Classifies a new request as a long poll, background work, or latency-sensitive.
 pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestUrgency {
     if matches!(request, Request::Wait(_) | Request::Feed(_)) {
         RequestUrgency::LongPoll
@@ -69,15 +69,15 @@ pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestU
     }
 }
 
-/// Returns the error for a request that a limit of this node has refused.
+/// Returns the error for a request that is rejected by one of this node's limits.
 pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
     let (_, outcome) = size_and_error_suffix(request);
     let message = format!("limit {limit} is reached on this node");
     ErrorBody::overloaded(limit, message).with_outcome(outcome)
 }
 
-/// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
-/// case a limit refuses the request.
+/// Returns the bytes that a request counts against the memory limit, and the suffix of its error message in
+/// case it is rejected.
 fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
@@ -229,8 +229,8 @@ pub(crate) fn dispatch_request(
     }
 }
 
-/// Starts a page in the bucket `name`, or else in those of its hidden contents that accept the cursor. So a
-/// listing or a query ends in the contents in which it began, whatever is swapped meanwhile.
+/// Calls `start` on the bucket `name`, and then on its hidden generations until one accepts the cursor. So a
+/// listing or query continues in the generation in which it began, even after a bulk load's swap.
 fn in_generation_of_cursor<T>(
     cx: &mut Cx<'_>,
     name: &str,
@@ -290,8 +290,8 @@ pub(crate) fn begin_forwarded(
             return reject_bucket_mismatch(cx, from, rpc, bucket_id);
         }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
-        // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
-        // write, which might bring a deleted value back.
+        // The sender's GC epoch is outdated: it has missed a round of tombstone GC. Reject the write, which
+        // might resurrect a deleted value.
         if gc_epoch < cx.replica.gc_epoch(token) {
             cx.send_gc_epoch(from, token);
             return cx.reject_stale_epoch(from, rpc);
@@ -316,11 +316,11 @@ pub(crate) fn begin_forwarded(
     cx.out.activity.leave();
 }
 
-/// Refuses a forwarded write for the bucket `bucket_id`, whose name stands for another bucket here. A late write
-/// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
+/// Rejects a forwarded write whose bucket name resolves here to another id than `bucket_id`. An old write
+/// must not enter a recreated or swapped bucket, and a new write must not be lost in the replaced one.
 fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
     if cx.cluster.catalogue.info(bucket_id).is_some() {
-        // One of the two nodes has not heard of a swap yet.
+        // One of the two nodes has not yet adopted a swap of bucket generations.
         cx.send_config(from);
     } else if !cx.cluster.catalogue.is_dropped(bucket_id) {
         return cx.reject_stale_epoch(from, rpc);
@@ -360,7 +360,7 @@ fn begin_write(
         }
         (Some(role), _) => role,
         (None, Origin::Peer { node, rpc }) => {
-            // The two nodes have different rings. The refusal makes the node with the older ring
+            // The two nodes have different rings. The rejection makes the node with the older ring
             // learn the newer ring.
             cx.reject_stale_epoch(node, rpc);
             return Ok(());
@@ -377,13 +377,13 @@ fn begin_write(
     Ok(())
 }
 
-/// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
-/// actor for a key, whereas a fallback needs new ones, which stay in the key's version vector.
+/// True if this fallback should try forwarding to the owners before coordinating the write itself. An owner
+/// reuses its version vector entry for a key, whereas a fallback adds new entries, which accumulate.
 fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
     let owners = cx.cluster.serving_owners(&write.record_key);
-    // This node sends a write to itself only after it has asked them. A write that is sent again may have
-    // waited for the same owners already, and a second wait would use up its time.
+    // A node forwards to itself only after trying the owners. A resent write may already have timed out on
+    // the same owners, and waiting again would exhaust its deadline.
     sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_respond)
 }
 
@@ -418,8 +418,8 @@ fn coordinator_role(
                 && fallbacks().contains(&me)
                 && !owners.iter().any(|node| cluster.is_in_remote_site(*node)) =>
         {
-            // Stand in for an owner that is out of reach. If there is none, stand in for the first
-            // owner, which has not answered the forwarding node.
+            // Substitute for an unreachable owner. If there is none, substitute for the first owner, which
+            // has not responded to the forwarding node.
             let down = owners.iter().find(|node| !cluster.reaches(**node));
             down.or_else(|| owners.first())
                 .copied()

@@ -1,22 +1,22 @@
 //! The change feed of a bucket, and waiting for a change.
 //!
-//! A log holds no values. Each node logs the *names* of the records that change on its disk. The node that
-//! serves a consumer reads the logs of all members, reads each name from a majority, and hands out that
-//! answer. So keys never go back, strong keys show only decided states, and a node that is down causes no
-//! rewind. Nodes keep nothing about consumers.
+//! Each node logs the keys, but not the values, of the records that change on its disk. The node that serves
+//! a consumer reads all members' logs, reads each changed key from a majority, and returns the results. So a
+//! key never reverts to an older state, strong keys show only committed states, and a node failure does not
+//! rewind the feed. Nodes store no consumer state.
 //!
-//! A consumer misses nothing, for three reasons. Whoever passes an entry has a state at least as new as that
-//! of the entry's node. Each owner has logged its last state, or was listed. And each owner has logged a
-//! tombstone before it was collected; if too many of those logs may be gone, the consumer must resync.
+//! A consumer misses no change, for three reasons. Its cursor passes a log entry only after it has received a
+//! state at least as new as the logging node's. Each owner's latest state is in its log or in the snapshot.
+//! And each owner logs a tombstone before it is purged; if too many logs may be lost, the consumer resyncs.
 //!
 //! | file | what it does |
 //! |---|---|
 //! | `log.rs` | adds entries to this node's logs, and trims them |
-//! | `watchers.rs` | who wants to hear of the next change on this node |
-//! | `log_page.rs` | reads the next entries of a log, for the server of pages |
-//! | `cursor.rs` | where a consumer is in each log, and when it must resync |
-//! | `page.rs` | the coordinator of a page |
-//! | `names.rs` | the names that one round of a page reads, and how far that takes each log |
+//! | `watchers.rs` | tracks subscriptions to the next change on this node |
+//! | `log_page.rs` | reads the next entries of a log, for the range server |
+//! | `cursor.rs` | tracks a consumer's position in each log, and detects when it must resync |
+//! | `page.rs` | coordinates the request for one page of changes |
+//! | `changed_keys.rs` | merges the members' changed keys, and advances the log positions |
 //! | `wait.rs` | waits for a key or a range of items, on any bucket, without a log |
 
 mod changed_keys;

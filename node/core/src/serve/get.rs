@@ -65,7 +65,7 @@ pub(crate) fn validate_and_start(
     if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(quorum_options_error(&bucket));
     }
-    // The server paces such gets, but not the reads of a waiting request.
+    // Allowed only in direct gets: the server throttles those, but not the reads of a long poll.
     rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
     let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
     let seen = if bucket.rules().uses_consensus() {
@@ -76,7 +76,7 @@ pub(crate) fn validate_and_start(
     start_with_notifiers(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
 
-/// Starts a read of a majority without fallbacks, whose result is at least as new as the `notifiers`' states.
+/// Starts a strict majority read for a feed. The result is at least as new as the copies on `notifiers`.
 pub(crate) fn start_for_feed(
     cx: &mut Cx<'_>,
     origin: Origin,
@@ -102,7 +102,7 @@ pub(crate) fn start_for_feed(
     )
 }
 
-/// Starts a read whose answer goes to `origin`.
+/// Starts a read whose response goes to `origin`.
 pub(crate) fn start(
     cx: &mut Cx<'_>,
     origin: Origin,

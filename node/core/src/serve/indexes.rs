@@ -1,17 +1,16 @@
 //! This node's part of each secondary index, as a derived table.
 //!
-//! Each write of a record brings its entries, from the moment the node knows an index. A build adds those of
-//! the records that were stored before:
+//! Once the node knows an index, each record write also writes its index entries. A *build* adds the entries
+//! of the records that were stored earlier:
 //!
-//! 1. It stores which indexes are built. Writes complete in order, so all earlier writes have then ended.
-//! 2. It scans the bucket, and stores the entries of each page. It only adds entries. If a record has
+//! 1. It writes the list of built indexes, as a barrier: all earlier writes complete before this one.
+//! 2. It scans the bucket, and stores the entries for each page. It only adds entries. If a record has
 //!    changed since the scan, some of them are stale, which is harmless.
-//! 3. It stores that the index is built. Only then do this node's answers count.
+//! 3. It marks the index as built. Only then do this node's responses count for queries.
 //!
-//! A cursor is stored with each page, and a build goes on from there after a restart or a full disk. Every
-//! build begins again after the store has lost records. A sweep comes first then. It deletes the entries of
-//! all indexes that are neither built nor begun, because no query removes an entry whose record belongs to
-//! other nodes.
+//! A cursor is stored with each page's entries, so a build resumes after a restart or a full disk. If the
+//! store loses records, all indexes are rebuilt, after a *sweep*. A sweep deletes the entries of indexes that
+//! are neither built nor being built, because queries never remove entries of records owned by other nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,24 +60,24 @@ impl BuildJob {
     }
 }
 
-/// The next step of the work.
+/// The next step of index maintenance.
 #[derive(Clone, Debug)]
 enum IndexTask {
     /// Scan the bucket's records from this store key on.
     Scan(BuildJob, Bytes),
-    /// The indexes are stored as built.
+    /// The batch that marks the indexes as built is being written.
     Finish(BuildJob),
-    /// Look for entries of indexes that are dropped or not built, from this one on.
+    /// Delete the entries of dropped or unbuilt indexes, starting at this store key.
     Sweep(Bytes),
 }
 
-/// Which indexes this node has built, and the work on the others.
+/// The build state of this node's secondary indexes.
 #[derive(Debug)]
 pub(crate) struct Indexes {
     /// The indexes of each bucket that has any.
     defined: BTreeMap<BucketId, Arc<[IndexInfo]>>,
     built: BTreeSet<u64>,
-    /// How far the unfinished build is on disk.
+    /// The persisted position of the unfinished build.
     cursor: Option<BuildCursor>,
     /// True if the store may have entries of dropped indexes, or of lost records.
     must_sweep: bool,
@@ -106,7 +105,7 @@ impl DerivedTable for Indexes {
         }
     }
 
-    /// Puts all entries of the new state, and deletes all others that the disk may hold.
+    /// Writes the index entries of the record's new state, and deletes those of its possible prior states.
     fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let Some(indexes) = self.defined.get(&write.key.bucket) else {
             return;
@@ -119,7 +118,7 @@ impl DerivedTable for Indexes {
         let new = write
             .new
             .index_entries(write.key, indexes, write.possible_prior_states().last());
-        // The old entries of a suspect record may belong to versions that it has lost.
+        // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.is_suspect() {
             batch.extend(old.difference(&new).cloned().map(index::delete));
         }
@@ -135,7 +134,7 @@ impl DerivedTable for Indexes {
 
     fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         Some(match loss {
-            // Whatever is built now was built after the gap had opened.
+            // Opening the gap cleared `built`, so every index listed now was rebuilt after the loss.
             RecordLoss::Gap(_) => index::store_built_indexes(&self.built, self.cursor.as_ref()),
             RecordLoss::Quarantine => index::store_built_indexes(&BTreeSet::new(), None),
         })
@@ -153,7 +152,7 @@ impl DerivedTable for Indexes {
                 page: Ok(page),
                 more,
             } => self.on_page_scanned(cx, page, more),
-            // The store replaces a damaged file by itself.
+            // Retry later, since the store replaces a corrupt file automatically.
             Trigger::Scanned { page: Err(_), .. } => MaintenanceStep::Wait(BACKOFF),
             Trigger::Written => {
                 if let Some(IndexTask::Scan(build, next)) = &self.step {
@@ -162,7 +161,7 @@ impl DerivedTable for Indexes {
                 self.finish_build(cx);
                 MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
             }
-            // The sweep begins again, and the build returns to its cursor.
+            // The disk is full. Later, restart the sweep or resume the build from its stored cursor.
             Trigger::Rejected => {
                 self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
                 MaintenanceStep::Wait(BACKOFF)
@@ -172,7 +171,7 @@ impl DerivedTable for Indexes {
 }
 
 impl Indexes {
-    /// `stored` is the list of built indexes on disk, if this node has ever had an index.
+    /// Restores the build state. `stored` is the list of built indexes on disk, if there is one.
     pub(crate) fn new(stored: Option<&Bytes>) -> Self {
         Self {
             defined: BTreeMap::new(),
@@ -219,7 +218,7 @@ impl Indexes {
     }
 
     fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
-        // A build must not take the last disk space.
+        // Pause builds while disk space is low.
         let is_blocked = cx.cluster.host_status.disk_low;
         match &self.step {
             Some(IndexTask::Scan(..)) if is_blocked => MaintenanceStep::Wait(BACKOFF),
@@ -259,7 +258,7 @@ impl Indexes {
                 meter,
             }
         });
-        // A build would miss the records in a gap, so other buckets go first.
+        // A build would miss the records in a gap (a range lost to corruption), so prefer other buckets.
         let builds = builds.filter(|build| !build.indexes.is_empty());
         let step = match builds.min_by_key(|build| has_gap(cx, build.bucket)) {
             _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
@@ -274,7 +273,7 @@ impl Indexes {
         MaintenanceStep::Write(vec![index::store_built_indexes(&self.built, cursor)])
     }
 
-    /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
+    /// Marks a build's indexes as ready for queries, if the batch just stored was its last.
     fn finish_build(&mut self, cx: &mut Cx<'_>) {
         let Some(IndexTask::Finish(build)) = self
             .step
@@ -297,7 +296,7 @@ impl Indexes {
         }
     }
 
-    /// Handles a page of records or of entries.
+    /// Handles a scanned page of records (in a build) or of index entries (in a sweep).
     fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -353,7 +352,7 @@ impl Indexes {
             let state = LocalRecord::decode(&key, value);
             let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
             if state.is_suspect() && is_shared {
-                // This node's answers would lack the terms of lost versions. Wait for their recovery.
+                // The index would lack the entries of versions lost to corruption. Wait for their recovery.
                 cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);
                 return (writes, IndexTask::Scan(build, store_key.clone()));
             }
@@ -389,7 +388,7 @@ fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
     )
 }
 
-/// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.
+/// Returns deletes for the scanned entries of indexes that are not in `live`, and the next step.
 fn sweep_dropped_entries(
     live: &BTreeSet<u64>,
     page: &[(Bytes, Bytes)],

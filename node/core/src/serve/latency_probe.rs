@@ -1,4 +1,4 @@
-//! Keeps the latency of slow replicas known. Reads ask them last, and so would never notice their recovery.
+//! Probes the latency of slow replicas. Reads avoid them, and would otherwise never notice their recovery.
 
 use quorate_ring::NodeId;
 
@@ -9,7 +9,7 @@ use crate::{
     storage::RecordKey,
 };
 
-/// Sends a read to a replica that gets no other reads, to measure its latency again. No read uses the answer.
+/// Sends a read to a replica that has had no recent requests, only to measure its latency.
 pub(super) fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum: &Quorum) {
     let now = cx.now.mono;
     let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);

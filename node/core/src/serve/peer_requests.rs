@@ -1,5 +1,5 @@
 //! The replica's side of reads and writes: serves the requests of coordinators on other nodes, and
-//! passes their answers to this node's operations.
+//! passes their responses to this node's operations.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ pub(crate) fn merge_from_peer(
     }
 }
 
-/// Tells a peer whether the local replica has stored or refused the record that the peer sent.
+/// Tells a peer whether the local replica has stored or rejected the record that the peer sent.
 pub(crate) fn send_write_verdict(
     cx: &mut Cx<'_>,
     node: NodeId,
@@ -68,7 +68,7 @@ pub(crate) fn send_write_verdict(
 ) {
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
-        // towards a quorum. A refusal makes the coordinator retry.
+        // towards a quorum. A rejection makes the coordinator retry.
         JobResult::Stored { .. } if !cx.may_acknowledge() => {
             verdict_message(id, WriteAck::Overloaded(Limit::Unregistered))
         }
@@ -78,7 +78,7 @@ pub(crate) fn send_write_verdict(
             cx.out.event(Event::Rejected { limit });
             verdict_message(id, WriteAck::Overloaded(limit))
         }
-        // The record was read before a tombstone collection. The sender must read it again.
+        // The record was read before the latest tombstone GC. The sender must read it again.
         JobResult::Rejected(Rejection::StaleGcEpoch) => {
             cx.send_gc_epoch(node, record_key.token);
             verdict_message(id, WriteAck::Overloaded(Limit::GcEpoch))
@@ -104,8 +104,8 @@ pub(crate) fn send_write_verdict(
     cx.out.send(node, TrafficClass::Data, message);
 }
 
-/// Starts to read this node's latest record for a replica that lacks the base of a delta. An older record
-/// would not do on a busy key: the deltas that follow build on the latest.
+/// Starts to read this node's latest record, for a replica that lacks the base of a delta. It must be the
+/// latest, because on a busy key the following deltas build on it.
 pub(crate) fn on_missing_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
     cx.submit_for(Caller::LaggingPeer(from, id), key, Job::ReadLatest);
 }
@@ -160,7 +160,7 @@ pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &
     }
 }
 
-/// Sends this node's copy to the peer that reads it.
+/// Sends this node's copy of a record in response to a peer's `Fetch`.
 pub(crate) fn respond_to_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
@@ -188,7 +188,7 @@ pub(crate) fn respond_to_fetch(
     cx.out.send(node, TrafficClass::Data, message);
 }
 
-/// Repeats a repair or a request that a peer has refused because their rings differed.
+/// Repeats a repair or a request that a peer has rejected because their rings differed.
 pub(crate) fn resend_after_stale_epoch(
     cx: &mut Cx<'_>,
     operations: &mut Operations,

@@ -185,7 +185,7 @@ impl WriteOp {
         self.wait()
     }
 
-    /// Takes the step that one of the first two phases has chosen.
+    /// Executes the next step that the `Preparing` or `Applying` phase has returned.
     fn proceed(&mut self, cx: &mut Cx<'_>, next: NextStep) -> Flow {
         let has_version = matches!(self.phase, WritePhase::Replicating(..));
         assert!(!has_version, "a replicated write never starts again");

@@ -5,25 +5,25 @@
 //! phase 1 while it still holds the round. A *ballot* names one proposed state. The ring's own Paxos
 //! (`agreement::paxos`) shares no code with this one.
 //!
-//! All files of strong keys, in the order in which a write meets them:
+//! The files that implement strong keys, in the order in which a write passes through them:
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `serve/validate.rs` | turns a request into a `Command` |
+//! | `serve/validate.rs` | turns a request into a `StrongCommand` |
 //! | `serve/strong/start.rs` | starts reads and writes, and hands a write to the local proposer |
 //! | `serve/put/forward.rs` | chooses the proposing owner, and asks another if that one fails |
 //! | `serve/strong/propose.rs` | the proposer: both phases, batching, and pauses after lost rounds |
-//! | `quorum.rs` | decides when a majority of each ring has voted |
-//! | `message/strong.rs` | `Prepare`, `Accept` and their answers |
+//! | `model/quorum.rs` | decides when a majority of each ring has voted |
+//! | `message/strong.rs` | `Prepare`, `Accept` and their responses |
 //! | `serve/strong/acceptor.rs` | the acceptor's messages: who may vote, and on which rounds |
 //! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
 //! | `replica/paxos_jobs.rs` | the arguments and results of those jobs |
 //! | `model/versions/mode/strong.rs` | the key's state, and how two states merge |
-//! | `model/versions/mode/strong/apply.rs` | applies a `Command` to a state, at most once |
+//! | `model/versions/mode/strong/apply.rs` | applies a `StrongCommand` to a state, at most once |
 //! | `model/versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
-//! | `serve/strong/recover.rs` | replaces a damaged record |
+//! | `serve/strong/recover.rs` | replaces a corrupt record |
 
 pub(crate) mod acceptor;
 pub(crate) mod propose;
@@ -57,7 +57,7 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     )
 }
 
-/// Returns the timer by which a Paxos request to these acceptors is repeated.
+/// Returns the resend timer for a Paxos request to these acceptors.
 fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> ResendTimer {
     let reached = acceptors.filter(|node| cx.cluster.reaches(*node));
     let slowest = reached.map(|node| cx.rpc_timeout(node)).max();

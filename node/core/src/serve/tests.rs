@@ -55,7 +55,7 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     })
 }
 
-/// The peers answer each get with the node's own record. Returns the number of gets.
+/// Makes the peers respond to each get with the node's own record. Returns the number of gets.
 fn respond_to_fetches(fixture: &mut Fixture) -> usize {
     let mut gets = BTreeSet::new();
     loop {
@@ -122,7 +122,7 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
     fixture
 }
 
-/// Tells the node that tombstones were collected in a token range (slot): the range that holds `key`,
+/// Tells the node that tombstones were purged in a token range (slot): the range that holds `key`,
 /// or the one `further` ranges after it.
 fn raise_gc_epoch(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::StaleGcEpoch {
@@ -160,7 +160,7 @@ fn put_succeeds_after_w_durable_acks() {
     fixture.hold_disk();
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicates();
-    assert_eq!(copies.len(), 2, "both other replicas get a copy at once");
+    assert_eq!(copies.len(), 2, "both other replicas get a copy immediately");
     fixture.ack_durable(copies[0].0, copies[0].1);
     fixture.ack_durable(copies[0].0, copies[0].1);
     assert!(fixture.reply(put).is_none(), "one node counts once");
@@ -210,7 +210,7 @@ fn fallback_stores_hint_for_unresponsive_replica() {
     fixture.ack_durable(copies[0].0, copies[0].1);
     fixture.advance_ms(2_000);
     let (fallback, (id, owner)) = take_hints(&mut fixture)[0];
-    assert_eq!(owner, copies[1].0, "the hint is for the silent replica");
+    assert_eq!(owner, copies[1].0, "the hint is for the failed replica");
     assert!(!copies.iter().any(|(replica, _)| *replica == fallback));
     fixture.ack_durable(fallback, id);
     assert_eq!(fixture.expect_written(put).hinted, 1);
@@ -231,7 +231,7 @@ fn fallback_is_reused_after_slow_replica_acks() {
     let (to, (second, unresponsive)) = take_hints(&mut fixture)[0];
     assert!(to == fallback && unresponsive != slow);
     fixture.ack_durable(fallback, first);
-    assert!(fixture.reply(put).is_none(), "that is the old receipt");
+    assert!(fixture.reply(put).is_none(), "the old ack is ignored");
     fixture.ack_durable(fallback, second);
     assert_eq!(fixture.expect_written(put).durable_on.len(), 3);
 }
@@ -361,7 +361,7 @@ fn get_contacts_only_r_replicas() {
     take_fetches(&mut fixture);
     let two = fixture.get(&key, 2);
     let sent = take_fetches(&mut fixture);
-    assert_eq!(sent.len(), 1, "this node is the other one");
+    assert_eq!(sent.len(), 1, "the second read is local");
     assert!(fixture.reply(two).is_none());
 }
 

@@ -1,9 +1,9 @@
 //! Checks the arguments of requests, and turns a write into the typed write of its bucket's mode.
 //!
 //! Every write passes [`validate`] once on each node that handles it. The checks that all modes
-//! share come first. The bucket's [`mode`] then says what the write does, or why it is refused.
+//! share come first. The bucket's [`mode`] then determines the write's effect, or rejects it.
 //!
-//! Not decided here: which node coordinates the write (`begin`), and whether its condition holds.
+//! `dispatch` chooses the write's coordinator. Its condition is evaluated later, when it is applied.
 
 mod restore;
 
@@ -54,7 +54,7 @@ pub(crate) enum ValidWrite {
     Strong(StrongWrite),
 }
 
-/// A write in a bucket that is not strong.
+/// A validated write to an eventually consistent bucket.
 #[derive(Debug)]
 pub(crate) struct EventualWrite {
     pub(crate) bucket: Bucket,
@@ -72,9 +72,9 @@ pub(crate) struct EventualWrite {
     pub(crate) threshold: Threshold,
     /// W when the write began.
     pub(crate) w: u8,
-    /// In how many sites they must be met.
+    /// The number of sites in which W and PW must be met.
     pub(crate) sites: u8,
-    /// True if fallbacks may stand in for owners that are down or silent.
+    /// True if fallbacks may substitute for owners that are down or unresponsive.
     pub(crate) sloppy: bool,
     pub(crate) guard: Option<WriteGuard>,
 }
@@ -121,7 +121,7 @@ pub(crate) fn validate(
     {
         require_bulk_load_ticket(request, source)?;
         if bucket.info.site_count() > 1 {
-            // Every site serves the loaded contents from the swap on.
+            // Write to all sites, because each serves the bulk-loaded generation right after the swap.
             request.sites = Some(Sites::All);
         }
     }
@@ -152,7 +152,7 @@ pub(crate) fn validate(
             .not_applied()
             .with_advice("Omit the condition"));
         }
-        // A forgotten ttl must not make a session last for ever.
+        // Require a ttl, so that omitting it by accident cannot make a value permanent.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
         if !has_ttl && bucket.rules().supports_renewals {
             return Err(invalid(
@@ -199,7 +199,7 @@ pub(crate) fn validate(
     }
 }
 
-/// Turns the basis of a write into a condition where it implies one.
+/// Makes a strong write conditional on absence if it is based on a read that found no key.
 fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
     if request.basis == Some(WriteBasis::MissingKey)
         && matches!(bucket.rules().protocol, Protocol::Consensus)
@@ -211,7 +211,7 @@ fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
     }
 }
 
-/// Rejects a client's write to the contents of an open load if it has no ticket.
+/// Rejects a client's write to a generation being bulk-loaded, unless it carries a bulk load ticket.
 fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
     // A 0.4 node that has yet to learn the cluster version removes the ticket when it forwards a write.
     if matches!(source, WriteSource::Forwarded { .. })
@@ -227,7 +227,7 @@ fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Resu
     .with_advice("Use `quorate import --swap` or the Rust library, of release 0.4 or later"))
 }
 
-/// Returns the error for a context from other contents of the bucket. A condition on it has simply failed.
+/// Returns the error for a context from another generation of the bucket: `conflict` for a conditional write.
 fn bucket_swapped_error(
     cx: &Cx<'_>,
     request: &WriteRequest,
@@ -251,7 +251,7 @@ fn bucket_swapped_error(
     )
 }
 
-/// Fails if the contents that a read began in are being deleted, so that it would find only a part.
+/// Fails if the bucket generation being read has been dropped, so that the result may be incomplete.
 pub(crate) fn check_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), ErrorBody> {
     if cx.cluster.catalogue.is_dropped(bucket) {
         let message = "the bucket was dropped or replaced during the read; try again";
@@ -370,7 +370,7 @@ fn validate_strong(
     })
 }
 
-/// Returns the hash that tells a retry from another request with the same operation id. Never zero.
+/// Returns a nonzero hash that distinguishes a retry from a different request with the same operation id.
 fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
     let mut hash = Xxh3::new();
     let value = request.value.as_deref();
@@ -385,14 +385,14 @@ fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
     hash.update(value.unwrap_or_default());
     if let Some(content_type) = &request.content_type {
         hash.update(content_type.as_str().as_bytes());
-        // No type has this byte, so it separates the type from the context.
+        // No content type contains a zero byte, so it is an unambiguous separator.
         hash.update(&[0]);
     }
     hash.update(request.context.as_deref().unwrap_or_default());
     hash.digest().max(1)
 }
 
-/// Checks the key of a request, and returns its bucket and its address.
+/// Validates the key of a request, and returns its bucket and its record key.
 pub(crate) fn resolve_key(
     cx: &Cx<'_>,
     bucket: &str,
@@ -414,7 +414,6 @@ pub(crate) fn resolve_key(
     Ok((bucket, record_key))
 }
 
-/// Checks the length of a sort key.
 pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
     if sort.len() > SORT_BYTES_MAX {
         let length = sort.len();
@@ -425,7 +424,7 @@ pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
     Ok(())
 }
 
-/// Returns the error for a request about items in a bucket that has none.
+/// Returns the error for a request that uses sort keys or items in an unsorted bucket.
 pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
         "bucket {:?} is not sorted: it has no sort keys, items or sets. Create a sorted bucket \

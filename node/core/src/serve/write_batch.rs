@@ -1,13 +1,13 @@
-//! Coordinates a page of writes to new keys as one operation.
+//! Coordinates a batch of writes to new keys as one operation.
 //!
-//! 1. Each replica reports which of its keys it lacks (`absence_check`). This is the quorum read of all the writes.
+//! 1. Each replica reports which keys it lacks (`absence_check`). This is the quorum read for all writes.
 //! 2. For the keys that no replica has, the coordinator creates ordinary versions in one store write.
-//! 3. It sends each replica one page of records, as a handoff does, and counts the receipts for each key.
+//! 3. It sends each replica one batch of records, as a handoff does, and counts acknowledgements per key.
 //!
-//! So each key goes through the steps of a put whose quorum read has found nothing, and concurrent writes
-//! merge with it as usual. A page has no other cases. It skips a write that is invalid, finds a record, or
+//! So each key goes through the steps of a put whose quorum read found nothing, and concurrent writes merge
+//! with it as usual. A batch handles only this case. It skips a write that is invalid, finds a record, or
 //! needs forwarding, a fallback or another site, and it ends when the configuration changes. The client sends
-//! the remaining writes one by one.
+//! the remaining writes individually.
 
 pub(crate) mod absence_check;
 
@@ -48,33 +48,33 @@ use crate::{
     },
 };
 
-/// How long a step that has its quorums waits for the other reachable replicas. Without this backpressure,
-/// the slowest replica would fall behind until it rejects pages.
+/// How long a phase that has its quorums waits for the other reachable replicas. Without this backpressure,
+/// the slowest replica would fall behind until it rejects batches.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 /// The first pause before records are sent again.
 const RESEND_PAUSE: Duration = Duration::from_millis(500);
 
 const _: () = assert!(BATCH_WRITES_MAX <= HANDOFF_RECORDS_MAX);
 
-/// One write of a page.
+/// One write of a batch.
 #[derive(Debug)]
 struct BatchEntry {
     /// The position in the request.
     position: usize,
     write: EventualWrite,
     quorum: Quorum,
-    /// The GC epoch when the page began.
+    /// The GC epoch when the batch began.
     gc_epoch: GcEpoch,
-    /// The replicas that lack the key, or after the lookup, those that have stored the write.
+    /// The replicas that responded to the absence check or, in later phases, have stored the write.
     acks: Nodes,
-    /// True if the write is certain to create no version.
+    /// True if the batch has not applied this write and never will.
     is_skipped: bool,
     dot: Option<Dot>,
     record: bytes::Bytes,
 }
 
 impl BatchEntry {
-    /// Returns `None` if the write cannot be part of a page.
+    /// Returns `None` if the write cannot be part of a batch.
     fn new(
         cx: &Cx<'_>,
         principal: &Principal,
@@ -117,7 +117,7 @@ impl BatchEntry {
         })
     }
 
-    /// True if the votes meet each read quorum that a single write might use.
+    /// True if the responses to the absence check meet every read quorum that an individual write might use.
     fn has_read_quorum(&self) -> bool {
         [
             self.write.threshold.overlapping(),
@@ -138,7 +138,7 @@ impl BatchEntry {
 
 #[derive(Debug)]
 enum BatchPhase {
-    /// The replicas look for the keys. Their answers are too old from this instant on.
+    /// The replicas check that the keys are absent. Their responses expire at this instant.
     CheckingAbsence(AbsenceCheck, Instant),
     /// The local replica has yet to create or reject this many versions.
     CreatingVersions(usize),
@@ -151,21 +151,21 @@ struct WriteBatchOp {
     origin: Origin,
     /// The number of writes in the request.
     count: usize,
-    /// In the order of their keys.
+    /// The batch's writes, sorted by record key.
     entries: Vec<BatchEntry>,
-    /// For each replica, the indexes of the entries that the current step concerns.
+    /// For each replica, the indexes of the entries that the current phase concerns.
     entries_by_node: LiteMap<NodeId, Vec<usize>>,
     phase: BatchPhase,
     lookups: Gather<FindAbsent, ()>,
     copies: Gather<Handoff, ()>,
     /// The jobs of the local replica that have not ended.
     open_jobs: usize,
-    /// When the current step stops waiting for the replicas that its quorums do not need.
+    /// When the current phase stops waiting for the replicas that its quorums do not need.
     stragglers_until: Option<Instant>,
     deadline: Instant,
 }
 
-/// Starts a page.
+/// Starts a batch of writes.
 pub(super) fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -176,7 +176,7 @@ pub(super) fn begin(
     let count = request.writes.len();
     let mut entries = Vec::with_capacity(count);
     for (position, write) in request.writes.into_iter().enumerate() {
-        // Access was checked only for the page's bucket.
+        // Access was checked only for the batch's bucket.
         if write.bucket == request.bucket {
             entries.extend(BatchEntry::new(cx, principal, position, write));
         }
@@ -185,7 +185,7 @@ pub(super) fn begin(
     entries.dedup_by(|left, right| left.write.record_key == right.write.record_key);
     let handle = cx.out.new_handle();
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
-    // A page counts as one request, but costs a scan and many writes.
+    // Limit concurrent batches: each counts as one request, but costs a scan and many writes.
     let has_capacity = operations.handles_of_type::<WriteBatchOp>().len() < cx.limits.scans_max;
     let lookup = has_capacity.then(|| AbsenceCheck::start(cx, handle, keys.collect()));
     let Some(lookup) = lookup.flatten() else {
@@ -226,7 +226,7 @@ pub(super) fn begin(
     operations.register(handle, op);
 }
 
-/// Ends all pages, because this node's records are quarantined.
+/// Ends all batches, because this node's records are quarantined.
 pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
     for handle in operations.handles_of_type::<WriteBatchOp>() {
         if let Some(batch) = operations.get::<WriteBatchOp>(handle) {
@@ -261,7 +261,7 @@ impl WriteBatchOp {
                 }
             }
         } else if let Some((node, receipt)) = self.copies.accept(cx, reply) {
-            // An overloaded replica stays pending, so that the page waits for it as for a slow one.
+            // An overloaded replica stays pending, so that the batch waits for it as for a slow one.
             let is_overloaded = receipt
                 .verdicts
                 .iter()
@@ -277,7 +277,7 @@ impl WriteBatchOp {
         }
     }
 
-    /// Begins the next step, or responds, if the current step is complete.
+    /// Begins the next phase, or responds, if the current phase is complete.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let reaches = |node| cx.cluster.reaches(node);
         match self.phase {
@@ -319,7 +319,7 @@ impl WriteBatchOp {
             .is_some_and(|until| until <= cx.now.mono)
     }
 
-    /// Creates the versions. The keys are idle and need no read, so no job can be left waiting in a queue.
+    /// Creates the versions. The keys are idle and need no read, so every job runs without queueing.
     fn create_versions(&mut self, cx: &mut Cx<'_>) {
         let BatchPhase::CheckingAbsence(lookup, _) = &self.phase else {
             return;
@@ -412,7 +412,7 @@ impl WriteBatchOp {
         self.copies.set_timer(cx, ResendTimer::new(RESEND_PAUSE));
     }
 
-    /// Responds without counting any copy, because the nodes that have them may lose them.
+    /// Responds without counting any acknowledgement, because the replicas may lose their copies.
     fn abandon(&mut self, cx: &mut Cx<'_>) -> Flow {
         for entry in &mut self.entries {
             entry.acks.clear();
@@ -472,7 +472,7 @@ impl Operation for WriteBatchOp {
                 if let BatchPhase::CheckingAbsence(lookup, _) = &mut self.phase
                     && lookup.on_notice(cx, notice)
                 {
-                    // `mint` checks this node's own answer, at the last moment.
+                    // `create_versions` checks this node's own result, just before it writes.
                     self.lookups.record(cx.cluster.me, ());
                     for entry in &mut self.entries {
                         entry.acks.push(cx.cluster.me);

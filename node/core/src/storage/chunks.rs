@@ -1,15 +1,15 @@
-//! Stores the parts of a record that outlast a write only once.
+//! Stores the large, rarely changing parts of a record separately, so that a write need not rewrite them.
 //!
-//! A large value, or a page of operation ids, is a *piece* of its record. Pieces lie at the end of the
-//! encoded record. The bytes before them are the *head*, which lists them:
+//! A large value or a segment of operation ids is a *chunk*. Chunks are at the end of the encoded record. The
+//! bytes before them are the *head*, which lists them:
 //!
 //! ```text
-//! header | length of the head u32 | count | for each piece: length, hash u64 | body | pieces
+//! header | length of the head u32 | count | for each chunk: length, hash u64 | body | chunks
 //! ```
 //!
-//! [`Table::Objects`] has the head, and [`Table::Chunks`] each piece, under the record's key and the piece's
-//! hash. A write stores the head and the new pieces, and deletes those that are no longer listed, in one
-//! batch. Reads and scans return whole records, so nothing else knows of this division.
+//! [`Table::Objects`] has the head, and [`Table::Chunks`] each chunk, under the record's key and the chunk's
+//! hash. A write stores the head and the new chunks, and deletes those that are no longer listed, in one
+//! batch. Reads and scans return whole records, so chunks are invisible to other code.
 
 use std::ops::Range;
 
@@ -24,10 +24,10 @@ use crate::model::versions::codec::{self, Malformed, Reader};
 pub(super) const HEADER_BYTES: usize = 7;
 /// The first byte of a record.
 pub(super) const MAGIC: u8 = b'Q';
-/// The flag of a record that has pieces.
+/// The flag of a record that has chunks.
 pub(super) const FLAG_CHUNKS: u8 = 0x80;
 
-/// The byte range of a piece in its record.
+/// The byte range of a chunk in its record.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     pub(super) range: Range<usize>,
@@ -35,13 +35,13 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// Returns the piece's key in [`Table::Chunks`]. `record` is the key of its record.
+    /// Returns the chunk's key in [`Table::Chunks`]. `record` is the key of its record.
     fn key(&self, record: &[u8]) -> Bytes {
         [record, &self.hash.to_be_bytes()].concat().into()
     }
 }
 
-/// How the bytes of a record are divided.
+/// The byte ranges of an encoded record's body and chunks.
 #[derive(Clone, Debug)]
 pub(super) struct RecordLayout {
     /// The byte range of the body. The head ends with it.
@@ -50,7 +50,7 @@ pub(super) struct RecordLayout {
 }
 
 impl RecordLayout {
-    /// Reads the division from a record or its head, without checking the checksum.
+    /// Parses the layout from a record or its head, without verifying the checksum.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
         let [magic, _, flags, ..] = reader.array::<HEADER_BYTES>()?;
@@ -74,14 +74,14 @@ impl RecordLayout {
         fits.then_some(Self { body, chunks }).ok_or(Malformed)
     }
 
-    /// Returns the division of stored bytes that list pieces.
+    /// Returns the layout of a record, or `None` if it is malformed or has no chunks.
     fn of(bytes: &[u8]) -> Option<Self> {
         Self::read(bytes)
             .ok()
             .filter(|layout| !layout.chunks.is_empty())
     }
 
-    /// True if `bytes` end with exactly the listed pieces.
+    /// True if `bytes` end with exactly the listed chunks.
     pub(super) fn has_intact_chunks(&self, bytes: &[u8]) -> bool {
         let end = self
             .chunks
@@ -92,7 +92,7 @@ impl RecordLayout {
     }
 }
 
-/// Appends the list of pieces to a header. [`append`] must follow after the body.
+/// Appends the list of chunks to a header. [`append`] must follow after the body.
 pub(super) fn put_chunk_list(out: &mut BytesMut, chunks: &[Bytes]) {
     out.put_u32_le(0);
     codec::put_count(out, chunks.len());
@@ -102,7 +102,7 @@ pub(super) fn put_chunk_list(out: &mut BytesMut, chunks: &[Bytes]) {
     }
 }
 
-/// Ends the head, and appends the pieces.
+/// Ends the head, and appends the chunks.
 pub(super) fn append(out: &mut BytesMut, chunks: &[Bytes]) {
     let head = u32::try_from(out.len()).expect("a record is far smaller than 4 GiB");
     out[HEADER_BYTES..][..4].copy_from_slice(&head.to_le_bytes());
@@ -111,7 +111,7 @@ pub(super) fn append(out: &mut BytesMut, chunks: &[Bytes]) {
     }
 }
 
-/// True if a record has pieces.
+/// True if a record has chunks.
 pub(crate) fn is_chunked(record: &[u8]) -> bool {
     RecordLayout::of(record).is_some()
 }
@@ -130,7 +130,7 @@ fn listed_chunks(record: &[u8]) -> SmallVec<[Chunk; 2]> {
 /// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
 ///
 /// `earlier` has every record that the disk may hold when these writes are applied: the durable one, and
-/// those of writes in progress, which a full disk may refuse. Empty bytes stand for no record.
+/// those of writes in progress, which a full disk may reject. Empty bytes stand for no record.
 pub fn record_writes<'a>(
     key: Bytes,
     new: Option<&Bytes>,
@@ -140,8 +140,7 @@ pub fn record_writes<'a>(
     let layout = new.and_then(|new| RecordLayout::of(new));
     let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
     let lists = |chunks: &[Chunk], one: &Chunk| chunks.iter().any(|chunk| chunk.hash == one.hash);
-    // Leave room for the new sum of the record's Merkle leaf, which the `anti_entropy` module adds to the
-    // batch.
+    // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
     let mut writes = Vec::with_capacity(2);
     let table = Table::Chunks;
     for chunk in earlier
@@ -174,10 +173,10 @@ pub fn record_writes<'a>(
     writes
 }
 
-/// Completes a value of [`Table::Objects`] with its pieces, which `get` reads from the store.
+/// Completes a value of [`Table::Objects`] with its chunks, which `get` reads from the store.
 ///
 /// A write may replace the record between these reads. The result is then the newer record, or `None` if
-/// it was deleted. If a piece is lost, the result is the head alone, which decodes as a damaged record.
+/// it was deleted. If a chunk is lost, the result is the head alone, which decodes as a corrupt record.
 ///
 /// # Errors
 ///

@@ -3,8 +3,8 @@
 //! Keys have 1 to [`KEY_BYTES_MAX`] bytes and are ordered bytewise. The store does not interpret
 //! values.
 //!
-//! Writes complete in their order. Reads and scans run beside them, and complete in any order. Each sees
-//! the writes that were committed at some moment between the command and its completion.
+//! Writes complete in submission order. Reads and scans run concurrently, and complete in any order. Each
+//! sees the writes that were committed at some moment between its submission and its completion.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ pub const DATA_LOSS_KEY: &[u8] = b"\0amnesia";
 /// Maximum length of a key in bytes. The limits of the engines are higher.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
 
-/// A read of several keys ends with the value that brings it to this many bytes.
+/// A multi-key read stops once its values add up to this many bytes.
 const READ_MANY_BYTES: usize = 1 << 20;
 
 /// The id of a store command. The store returns it in the command's completion.
@@ -40,15 +40,15 @@ pub enum Table {
     Meta = 2,
     /// Records kept for other replicas. Writes are always synced.
     Hints = 3,
-    /// The hash sums of the Merkle trees' leaves, written in the same batches as the records.
+    /// The hashes of the Merkle trees' leaves, written in the same batches as the records.
     Trees = 4,
-    /// The [pieces](super::pieces) of the records in `Objects`. A read or scan of `Objects` includes them.
+    /// The [chunks](super::chunks) of the records in `Objects`. A read or scan of `Objects` includes them.
     Chunks = 5,
     /// The entries of [secondary indexes](super::index), written in the same batches as the records.
     Index = 6,
     /// The logs of [feeds](super::feed), written in the same batches as the records.
     Feed = 7,
-    /// The records that will [need housekeeping](super::due), written in the same batches as the records.
+    /// The records [due for expiry or GC](super::due_work), written in the same batches as the records.
     DueWork = 8,
 }
 
@@ -219,7 +219,7 @@ pub enum Completion {
     ReadMany {
         /// The id of the read command.
         io_id: IoId,
-        /// The values of the first keys, at least one. The other keys were not read.
+        /// The values of a non-empty prefix of the requested keys. The remaining keys were not read.
         values: Vec<Result<Option<Bytes>, Unreadable>>,
     },
     /// The batch was applied.
@@ -234,15 +234,15 @@ pub enum Completion {
     Scanned {
         /// The id of the scan command.
         io_id: IoId,
-        /// The items in the order of the scan. If a later item is damaged, the scan ends before it, and a
+        /// The items in the order of the scan. If a later item is corrupt, the scan ends before it, and a
         /// scan that starts there returns the error.
         items: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         /// True if the range may contain more items after the last one.
         more: bool,
     },
-    /// The batch was refused because the disk is full, and was not applied. The store still works.
+    /// The batch was rejected because the disk is full, and was not applied. The store still works.
     DiskFull {
-        /// The id of the refused write command.
+        /// The id of the rejected write command.
         io_id: IoId,
     },
     /// The store has failed and acknowledges nothing more. A write in progress may or may not
@@ -256,8 +256,8 @@ pub enum Completion {
 }
 
 impl Completion {
-    /// Carries out a [`Command::ReadMany`] with `get`. Stops after about 1 MiB of values, because nobody
-    /// knows their sizes beforehand.
+    /// Executes a [`Command::ReadMany`] with `get`. Stops after about 1 MiB of values to bound memory,
+    /// because the caller cannot know their sizes in advance.
     pub fn read_many(
         io_id: IoId,
         keys: &[(Table, Bytes)],
@@ -291,7 +291,7 @@ impl Completion {
     }
 }
 
-/// The engine found damage or could not read. This never means that a key is absent.
+/// The engine found corruption or could not read. This never means that a key is absent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unreadable: {reason}")]
 pub struct Unreadable {

@@ -1,24 +1,24 @@
-//! The rows of [`Table::DueWork`], which lists the records that will need housekeeping, ordered by time.
+//! The rows of [`Table::DueWork`], which lists records by the time at which they need expiry or GC.
 //!
-//! A row's key is `kind | unix second, big-endian | the record's store key`. Its value is the record's size,
-//! so that a worker knows how many records it can load at once.
+//! A row's key is `kind | Unix second, big-endian | the record's store key`. Its value is the record's size,
+//! so that a worker knows how many records it can read in one batch.
 
 use bytes::Bytes;
 
 use super::{RecordKey, Table, Write};
 
-/// Key in [`Table::Meta`] of the number that says which records may lack their rows.
+/// Key in [`Table::Meta`] of the build state, which shows which records may still lack due-work rows.
 pub(crate) const META_BUILT_KEY: &[u8] = b"due-built";
 
-/// What a record needs.
+/// The kind of background maintenance that a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum DueKind {
-    /// A value must be removed. The row has the second by which the first value has expired.
+    /// An expired value must be removed. The row's time is when the first value expires.
     Expiry = 0,
-    /// A long version vector must be pruned, or a counter folded. The row's second is zero.
+    /// A long version vector must be pruned, or a counter compacted. The row's time is zero.
     Compaction = 1,
-    /// A tombstone must be collected. The row has the second of the key's last change.
+    /// A tombstone must be purged. The row's time is that of the key's last change.
     Tombstone = 2,
 }
 
@@ -27,17 +27,17 @@ impl DueKind {
     pub(crate) const ALL: [Self; 3] = [Self::Expiry, Self::Compaction, Self::Tombstone];
 }
 
-/// What a record needs, and when. With the record's key, it makes a row.
+/// A maintenance task and its time. Together with a record key, it forms the key of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueWork {
     /// The work to do.
     pub kind: DueKind,
-    /// A unix time in seconds, whose meaning depends on the kind.
+    /// A Unix time in seconds, whose meaning depends on the kind.
     pub unix_second: u64,
 }
 
 impl DueWork {
-    /// Returns the lowest key of all rows with this need.
+    /// Returns the key prefix shared by all rows of this kind and time.
     pub(crate) fn prefix(self) -> Bytes {
         [&[self.kind as u8][..], &self.unix_second.to_be_bytes()]
             .concat()
@@ -85,7 +85,7 @@ pub(crate) const fn delete(row: Bytes) -> Write {
     }
 }
 
-/// Returns the record's size from the value of its row, or zero if that is damaged.
+/// Returns the record's size from the value of its row, or zero if that is corrupt.
 pub(crate) fn record_bytes(value: &[u8]) -> usize {
     value.try_into().map_or(0, u32::from_le_bytes) as usize
 }

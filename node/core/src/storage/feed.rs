@@ -1,8 +1,8 @@
-//! The logs of feeds on disk.
+//! The on-disk format of the change logs from which feeds are served.
 //!
 //! ```text
 //! Feed:  bucket u64 | start u64 | number u64  ->   time u64 | digest u64 | token u64 | key
-//! Meta:  "feed"                               ->   for each bucket: its id, and the position of its floor
+//! Meta:  "feed"                               ->   for each bucket: its id, and its trim position
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use crate::model::{
     versions::{VersionSet, digest},
 };
 
-/// The key in [`Table::Meta`] of the floors.
+/// The key in [`Table::Meta`] of the positions up to which the change logs were trimmed.
 pub const META_TRIM_POSITIONS_KEY: &[u8] = b"feed";
 
 const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat {
@@ -28,8 +28,8 @@ const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat {
     version: 1,
 };
 
-/// A position in the logs of a data directory: how often it had been opened, and the number of a write. So no
-/// position is used twice, whatever a power cut has taken.
+/// A position in a change log: the data directory's start count, and a write's sequence number. The start
+/// count ensures that no position is reused, even if a power failure has lost entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition(pub u64, pub u64);
 
@@ -55,11 +55,11 @@ impl LogPosition {
     }
 }
 
-/// The name of a record, and the [digest](state_digest) of a state that a node has held.
+/// A change log entry's payload: the record's key, and the [digest](state_digest) of its new state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange(pub RecordKey, pub u64);
 
-/// Returns a hash of a record's name and state. Zero if it has no state.
+/// Hashes a record's key and state. Returns zero if the record is absent or empty.
 #[must_use]
 pub fn state_digest(key: &RecordKey, state: Option<&VersionSet>) -> u64 {
     let state = state.filter(|state| !state.version_vector().is_empty());
@@ -67,7 +67,7 @@ pub fn state_digest(key: &RecordKey, state: Option<&VersionSet>) -> u64 {
     state.map_or(0, |state| xxh3_64_with_seed(&key.key, seed(state)).max(1))
 }
 
-/// Returns the write that adds an entry at `now_ms`, in unix milliseconds.
+/// Returns the write that adds an entry at `now_ms`, in Unix milliseconds.
 pub(crate) fn put_log_entry(
     position: LogPosition,
     now_ms: u64,
@@ -88,19 +88,19 @@ pub(crate) fn put_log_entry(
     }
 }
 
-/// An entry of a log.
+/// A decoded entry of a bucket's change log.
 #[derive(Debug)]
 pub struct LogEntry {
-    /// Where it is.
+    /// The entry's position in the log.
     pub position: LogPosition,
-    /// When it was written, in unix milliseconds.
+    /// When it was written, in Unix milliseconds.
     pub at_ms: u64,
-    /// What has changed.
+    /// The changed record's key and digest.
     pub change: LoggedChange,
 }
 
 impl LogEntry {
-    /// Reads a pair of [`Table::Feed`].
+    /// Decodes a row of [`Table::Feed`]. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(store_key: &[u8], value: &[u8]) -> Option<Self> {
         let (bucket, position) = LogPosition::parse(store_key)?;
@@ -119,10 +119,10 @@ impl LogEntry {
     }
 }
 
-/// For each bucket, the last position whose entry may be gone.
+/// For each bucket, the position up to which its change log may have been trimmed.
 pub type TrimPositions = BTreeMap<BucketId, LogPosition>;
 
-/// Returns the write that stores the floors.
+/// Returns the write that stores how far each change log was trimmed.
 pub(crate) fn store_trim_positions(positions: &TrimPositions) -> Write {
     let keys = positions
         .iter()
@@ -133,7 +133,7 @@ pub(crate) fn store_trim_positions(positions: &TrimPositions) -> Write {
     )
 }
 
-/// Reads the floors. `None` if they are damaged.
+/// Decodes the stored trim positions. `None` if they are corrupt.
 #[must_use]
 pub fn parse_trim_positions(value: &[u8]) -> Option<TrimPositions> {
     TRIM_POSITIONS_FORMAT

@@ -1,17 +1,17 @@
 //! The encoding of a record: what is stored for a key, and what replicas send each other.
 //!
 //! ```text
-//! magic 'Q' | version 2 | mode and flags | crc32c u32 | list of pieces? | body | pieces
-//! body: version vector | versions | recent operations | forgotten time? | state of the mode | vote? | base?
+//! magic 'Q' | version 2 | mode and flags | crc32c u32 | list of chunks? | body | chunks
+//! body: version vector | versions | recent operations | dedup horizon? | state of the mode | vote? | base?
 //! ```
 //!
-//! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] refuses it.
+//! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] rejects it.
 //!
-//! The [pieces] are the large values in the order of their versions, and then the page of
-//! operation ids.
+//! The [chunks] are the large values in the order of their versions, followed by the segment of operation
+//! ids.
 //!
-//! The checksum covers the bucket, the key, the first three bytes, the list of pieces with their hashes,
-//! and the body. So it also detects a record stored under the wrong key, and damage to dots. A decoded
+//! The checksum covers the bucket, the key, the first three bytes, the list of chunks with their hashes,
+//! and the body. So it also detects a record stored under the wrong key, and corruption of dots. A decoded
 //! record is encoded to the same bytes again. A reader never panics, and allocates no more than its input
 //! justifies.
 //!
@@ -45,7 +45,7 @@ const FLAG_SUSPECT: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
 /// the time up to which ids were dropped.
 const FLAG_DEDUP_HORIZON: u8 = 2;
-/// Flag bit: the record's body ends with the replica's Paxos acceptor state, a [`AcceptorState`].
+/// Flag bit: the record's body ends with the replica's Paxos [`AcceptorState`].
 const FLAG_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
@@ -60,14 +60,14 @@ const MODE_DOCUMENT: u8 = 0x40;
 const MODE_PARTIAL_DOCUMENT: u8 = 0x50;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
-/// The version's value is the next piece.
+/// The version's value is the next chunk.
 const HAS_CHUNK: u8 = 4;
 const HAS_CONTENT_TYPE: u8 = 8;
 const HAS_RENEWAL: u8 = 16;
 
-/// A value of this many bytes is a piece if it has siblings, because it will probably outlast a write.
+/// From this size, a value with siblings is stored as a chunk, because it will probably survive a write.
 const SIBLING_CHUNK_BYTES_MIN: usize = 512;
-/// A value of this many bytes is always a piece. A second read of the disk matters little at this size.
+/// From this size, a value is always stored as a chunk. The extra disk read matters little at this size.
 const CHUNK_BYTES_MIN: usize = 32 << 10;
 
 /// Minimum encoded size of a version without its value, in bytes.
@@ -120,10 +120,10 @@ pub enum CorruptRecord {
     /// Too short, or without the magic byte.
     #[error("the data is not a valid record")]
     NotARecord,
-    /// The record's format version is unknown: the record is damaged, or a newer release wrote it.
+    /// The record's format version is unknown: the record is corrupt, or a newer release wrote it.
     #[error("the record has format {0}; this release supports {RECORD_VERSION}")]
     UnknownVersion(u8),
-    /// The checksum or the hash of a piece does not match: the record is damaged, or belongs to another key.
+    /// The checksum or the hash of a chunk does not match: the record is corrupt, or belongs to another key.
     #[error("the record's checksum does not match its content and key")]
     Checksum,
     /// The checksum matches, but the content is invalid.
@@ -143,8 +143,8 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
     encode_with_base(key, record, &VersionVector::new()).bytes
 }
 
-/// Encodes the delta of a record that has `record_bytes`. Returns `None` if the record itself should be
-/// sent, because the delta saves too little.
+/// Encodes a delta. Returns `None` if it saves too little compared to the full record of `record_bytes`
+/// bytes, which should then be sent instead.
 #[must_use]
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
     let Delta { base, partial } = delta;
@@ -169,8 +169,8 @@ pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
     Some(encode(&key, &record))
 }
 
-/// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
-/// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
+/// Encodes a record like [`encode`], and replaces its values and its segment of operation ids by slices of
+/// the result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
     let EncodedRecord {
         bytes,
@@ -199,13 +199,13 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
 /// An encoded record, with the offsets of its values.
 struct EncodedRecord {
     bytes: Bytes,
-    /// The offset of the first piece.
+    /// The offset of the first chunk.
     head_bytes: usize,
-    /// The offset at which each version ends. A value that is no piece is the last field of its version.
+    /// The offset at which each version ends. An inline value is the last field of its version.
     version_ends: SmallVec<[usize; 4]>,
 }
 
-/// True if a value is stored as a piece, in a record with this many siblings.
+/// True if a value is stored as a chunk, in a record with this many siblings.
 const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
     value.len()
         >= if siblings > 1 {
@@ -232,7 +232,7 @@ fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
         .collect()
 }
 
-/// Encodes a record. `base` is empty unless the record is the outline of a delta.
+/// Encodes a record. `base` is empty unless the record is a delta.
 fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
     let version_set = &record.version_set;
     let chunks = chunks_of(version_set);
@@ -339,7 +339,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     HEADER_BYTES + codec::vector_bytes(version_set.version_vector()) + 2 + values + recent + mode
 }
 
-/// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
+/// Returns a strong key's state, which supplies the record's segment of operation ids. `None` otherwise.
 fn state_with_op_segment(mode: &ModeState) -> Option<&StrongState> {
     match mode {
         ModeState::Siblings
@@ -510,7 +510,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     Ok((flags, layout))
 }
 
-/// Decodes a record, or the outline and the base of a [`Delta`]. The base of a whole record is empty.
+/// Decodes a full record or a [`Delta`], and returns it with its base. The base of a full record is empty.
 ///
 /// # Errors
 ///

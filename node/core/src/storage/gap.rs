@@ -1,13 +1,13 @@
-//! Describes the records that a store has lost with a damaged block.
+//! Describes the records that a store has lost in a corrupt block.
 //!
-//! The keys of a damaged block are unknown; only the keys before and after it are known. The store
+//! The keys of a corrupt block are unknown; only the keys before and after it are known. The store
 //! drops the block, and records that range of tokens as a *gap* in the `Meta` table. While a gap exists,
 //! every store reports an absent key in it as unreadable. Records that are present are read as usual,
 //! and scans return them.
 //!
 //! The node tells losses apart by their gaps, so a store never opens the same gap twice in one process.
 //!
-//! Not decided here: when the node deletes that marker (`rebalance::refill`).
+//! `rebalance::refill` decides when the node deletes a gap's marker.
 
 use std::collections::BTreeSet;
 
@@ -38,16 +38,16 @@ pub struct Gap {
     pub bucket: Option<BucketId>,
 }
 
-/// A way in which records leave the store without a write of the replica.
+/// An event that removes records from the store, bypassing the replica's write path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordLoss {
-    /// The store has dropped a damaged block. That may have held records of this range, and any derived rows.
+    /// The store has dropped a corrupt block, which may have held records of this range and any derived rows.
     Gap(Gap),
     /// A quarantine has set aside all records that have another owner.
     Quarantine,
 }
 
-/// The gaps that one batch of the node opens and closes.
+/// The lost token ranges (gaps) whose markers one write batch adds and removes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GapChange {
     pub(crate) opened: Vec<Gap>,

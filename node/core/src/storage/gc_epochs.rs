@@ -21,7 +21,7 @@ const FORMAT: MetadataFormat = MetadataFormat {
     version: 1,
 };
 
-/// Returns the token's slot: one of 256 equal token ranges, in which tombstones are collected separately.
+/// Returns the token's slot: one of 256 equal token ranges, in which tombstones are purged separately.
 #[must_use]
 pub const fn slot_of(token: u64) -> u8 {
     token.to_be_bytes()[0]
@@ -37,8 +37,8 @@ pub(crate) struct GcEpochs {
     /// The ring epoch at which this node left the ring, as long as it may still hold records from
     /// before. Zero if it holds no such records.
     left_ring_at: u64,
-    /// The slots in which tombstones were collected since this node left the ring, each with the GC epoch
-    /// that another node reported. Other nodes refuse this node's old records in these slots.
+    /// The slots in which tombstones were purged since this node left the ring, each with the GC epoch
+    /// that another node reported. Other nodes reject this node's old records in these slots.
     rejected_slots: LiteMap<u8, GcEpoch>,
 }
 
@@ -81,8 +81,8 @@ impl GcEpochs {
         self.rejected_slots.clear();
     }
 
-    /// Records that tombstones were collected in `slot` since this node left the ring. Other nodes therefore
-    /// refuse its old records in that slot.
+    /// Records that tombstones were purged in `slot` since this node left the ring. Other nodes therefore
+    /// reject its old records in that slot.
     pub(crate) fn mark_slot_rejected(&mut self, slot: u8, gc_epoch: GcEpoch) {
         let reported = self.rejected_slots.entry(slot).or_default();
         *reported = gc_epoch.max(*reported);
@@ -96,14 +96,14 @@ impl GcEpochs {
         self.of_slot(slot).max(reported)
     }
 
-    /// True if other nodes refuse this node's old records in `slot`, because they have collected tombstones
+    /// True if other nodes reject this node's old records in `slot`, because they have purged tombstones
     /// there since this node left the ring.
     pub(crate) fn is_slot_rejected(&self, slot: u8) -> bool {
         self.rejected_slots.contains_key(&slot)
     }
 
     /// True if this node may adopt another node's GC epoch. It may if it has not
-    /// left the ring, or if no tombstones were collected since it left.
+    /// left the ring, or if no tombstones were purged since it left.
     pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
         self.left_ring_at == 0 || gc_epoch.last_gc_ring_epoch().get() < self.left_ring_at
     }
@@ -151,10 +151,12 @@ impl GcEpochs {
         })
     }
 
+    /// Decodes the stored GC epochs.
+    ///
     /// # Errors
     ///
-    /// If the record is damaged or was written by a newer release. The node cannot start without it: it
-    /// would not know which incoming records predate a tombstone collection.
+    /// If the record is corrupt or was written by a newer release. The node cannot start without it: it
+    /// would not know which incoming records predate a GC round.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
             BadMetadata::Corrupt => RingDecodeError::Corrupt,
@@ -233,7 +235,7 @@ mod tests {
         gc_epochs.mark_left_ring(RingEpoch::new(9));
         assert!(gc_epochs.may_adopt(before) && !gc_epochs.may_adopt(since));
         // Suspending a member raises the GC epoch too, but the GC epoch must still encode the
-        // ring epoch of the last tombstone collection.
+        // ring epoch of the last GC round.
         let suspended = |before: GcEpoch| {
             let mut gc_epochs = GcEpochs::default();
             gc_epochs.raise(7, before);

@@ -1,18 +1,17 @@
-//! Decides the identity of a data directory: its uuid, its boot counter, and the key epochs that a
-//! process may use.
+//! The identity of a data directory: its UUID, its boot counter, and the actor epochs that a process may use.
 //!
 //! The identity is one record in the same transaction domain as the objects. A directory that loses
 //! its objects loses its identity too, and a new identity cannot reuse a dot. At every start the
 //! boot counter rises, and the lease of epochs moves past everything that an earlier process may
 //! have used. The caller commits that durably before it creates the node.
 //!
-//! A directory also remembers its last incarnations, each with a random mark. An incarnation begins
+//! A directory also remembers its last incarnations, each with a random nonce. An incarnation begins
 //! at each start, and every few seconds while the directory is written to. If another member knows
 //! a later incarnation than the directory itself, the directory was restored, rolled back or
 //! copied.
 //!
-//! Not decided here: whether the store lost data (the caller passes `amnesia`), and what a member
-//! does about such a directory (`incarnations`, `registration`).
+//! The caller determines whether the store has lost data. `incarnation_table` and `registration` decide how
+//! the members treat a rolled-back or copied directory.
 
 pub mod incarnation_table;
 mod incarnations;
@@ -54,8 +53,8 @@ pub struct Identity {
     pub uuid: NodeUuid,
     /// How many times a process has started on this data directory under its present UUID.
     pub boot_count: u64,
-    /// How many times a process has started on these files, under any UUID. Positions in the logs of feeds
-    /// begin with it: their entries outlast a change of the UUID, and new ones must come after them.
+    /// How many times a process has started on these files, under any UUID. Change log positions begin with
+    /// this count, so that new entries sort after old ones even if the UUID changes.
     pub total_starts: u64,
     /// The first epoch that this process may use for a new version vector actor. Earlier processes
     /// may have used lower ones.
@@ -80,7 +79,7 @@ pub enum IdentityError {
         /// The cluster id in the node's certificates.
         expected: u128,
     },
-    /// The stored identity is damaged.
+    /// The stored identity is corrupt.
     #[error("the identity record of this data directory is corrupt")]
     Corrupt,
     /// A newer release wrote the stored identity, in this format version.
@@ -97,7 +96,7 @@ pub enum IdentityError {
 ///
 /// # Errors
 ///
-/// If the record is damaged, newer than this release, or of another cluster.
+/// If the record is corrupt, newer than this release, or of another cluster.
 pub fn for_startup(
     stored: Option<&[u8]>,
     cluster: u128,
@@ -178,7 +177,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// If the record is damaged or newer than this release.
+    /// If the record is corrupt or newer than this release.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         decode(bytes)
     }

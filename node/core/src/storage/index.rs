@@ -1,4 +1,4 @@
-//! The terms of a value, and the entries of secondary indexes on disk.
+//! Extracts the indexed field values (*terms*) from a JSON value, and encodes secondary index entries.
 //!
 //! ```text
 //! index id u64 | term, escaped | 0 0 | the record's key in `Objects`   ->   nothing
@@ -7,8 +7,8 @@
 //! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
 //! Entries are local to their node: they are never sent, hashed, hinted or backed up.
 //!
-//! A value that the index cannot hold whole gets the term [`SKIPPED_TERM`]. So an ordinary query counts and shows
-//! such values, with all its promises.
+//! A value that cannot be fully indexed gets the term [`SKIPPED_TERM`]. An ordinary query, with its usual
+//! guarantees, can therefore count and list such values.
 //!
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
 //! stores. It may have more, because a query reads each record that an entry names.
@@ -28,11 +28,11 @@ use crate::model::key::RecordKey;
 
 /// A value has at most this many terms in one index. Further elements of an array are skipped.
 pub const TERMS_MAX: usize = 64;
-/// An entry has at most this many bytes of its term. Queries compare the whole term with the value.
+/// Terms are truncated to this many bytes in index entries. Queries recheck the full term in the record.
 pub const TERM_BYTES_MAX: usize = 256;
-/// Larger values are skipped.
+/// Values larger than this many bytes are not indexed, and get [`SKIPPED_TERM`].
 pub const VALUE_BYTES_MAX: usize = 256 << 10;
-/// The term of skipped values. It lies above all others: neither UTF-8 nor a number begins with this byte.
+/// Marks values that cannot be fully indexed. Sorts last: no text or number term begins with this byte.
 pub const SKIPPED_TERM: &[u8] = &[0xff];
 
 // The first byte of the term of a number.
@@ -48,18 +48,18 @@ const BUILT_INDEXES_FORMAT: MetadataFormat = MetadataFormat {
     version: 2,
 };
 
-/// How far an unfinished build has come.
+/// The progress of an unfinished index build.
 #[derive(Clone, Debug)]
 pub(crate) struct BuildCursor {
     pub(crate) indexes: BTreeSet<u64>,
-    /// The records before this store key have their entries.
+    /// All records before this store key are indexed.
     pub(crate) next_key: Bytes,
-    /// The bytes of those records.
+    /// The total size of the records indexed so far.
     pub(crate) bytes: u64,
 }
 
-/// Returns the write that stores which indexes this node has built, and how far it is with the next ones.
-/// Both are one value, so whatever voids the built indexes also voids the cursor.
+/// Returns the write that stores the ids of the built indexes, and the progress of the current build. Both
+/// share one value, so that invalidating the built indexes also invalidates the cursor.
 pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>, cursor: Option<&BuildCursor>) -> Write {
     let encode = |ids: &BTreeSet<u64>| -> Vec<u8> {
         let numbers = std::iter::once(ids.len() as u64).chain(ids.iter().copied());
@@ -76,7 +76,7 @@ pub(crate) fn store_built_indexes(ids: &BTreeSet<u64>, cursor: Option<&BuildCurs
     Write::meta(META_BUILT_KEY, value)
 }
 
-/// Reads the ids of the built indexes. If that is damaged, no index is built.
+/// Decodes the ids of the built indexes. Returns an empty set if the value is corrupt.
 pub fn parse_built_indexes(value: &[u8]) -> BTreeSet<u64> {
     take_ids(&mut BUILT_INDEXES_FORMAT.decode(value).unwrap_or_default()).unwrap_or_default()
 }
@@ -98,14 +98,14 @@ fn take_ids(body: &mut &[u8]) -> Option<BTreeSet<u64>> {
         .collect()
 }
 
-/// Returns the terms of a value in one index, as bytes that are ordered like the terms.
+/// Extracts the terms of a JSON value for one index, in an order-preserving byte encoding.
 pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
     terms_by_index(std::slice::from_ref(index), value).swap_remove(0)
 }
 
 /// Returns the terms of a value in each of these indexes. The value is parsed once for all of them.
 fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
-    // The member of a set has nothing that an index could miss.
+    // An empty value (a set member) has nothing to index, and so does not count as skipped.
     if value.is_empty() {
         return vec![Vec::new(); indexes.len()];
     }
@@ -145,7 +145,7 @@ fn terms_of(index: &IndexInfo, field: &json_pointer::Field<'_>) -> Vec<Vec<u8>> 
     terms
 }
 
-/// Returns the term for a bound of a query. `None` if an index of numbers is given something else.
+/// Encodes a query bound as a term. `None` if the index is numeric and `bound` is not a valid number.
 pub fn encode_term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
     match kind {
         TermKind::Text => Some(bound.into()),
@@ -153,8 +153,8 @@ pub fn encode_term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns the sign, the decimal exponent and all significant digits. So no number is rounded, and 5 equals
-/// 5.0. `None` if this is no number, or its exponent has more than 32 bits.
+/// Encodes a number, preserving order, as its sign, decimal exponent and all significant digits. Nothing is
+/// rounded, and 5 equals 5.0. `None` if `json` is not a number, or its exponent exceeds 32 bits.
 fn number_term(json: &RawValue) -> Option<Vec<u8>> {
     let unsigned = json.get().trim_start_matches('-');
     if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
@@ -174,7 +174,7 @@ fn number_term(json: &RawValue) -> Option<Vec<u8>> {
         .into_iter()
         .chain(digits.trim_end_matches('0').bytes());
     Some(if json.get().starts_with('-') {
-        // The last byte puts -1.2 above -1.23.
+        // The 0xff terminator makes -1.2 sort above -1.23.
         let inverted = magnitude.map(|byte| !byte).chain([u8::MAX]);
         [NEGATIVE].into_iter().chain(inverted).collect()
     } else {
@@ -182,7 +182,7 @@ fn number_term(json: &RawValue) -> Option<Vec<u8>> {
     })
 }
 
-/// Returns the beginning of all entries whose terms begin with `term`, or with as much of it as they keep.
+/// Returns the key prefix of all entries whose terms start with `term`, truncated to [`TERM_BYTES_MAX`].
 pub fn partial_term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
     let mut out = index.to_be_bytes().to_vec();
     for byte in term.iter().take(TERM_BYTES_MAX) {
@@ -192,14 +192,14 @@ pub fn partial_term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns the beginning of all entries of one term.
+/// Returns the key prefix of all entries with exactly this term.
 pub fn term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
     let mut out = partial_term_prefix(index, term);
     out.extend([0, 0]);
     out
 }
 
-/// Returns the entry that says that a record has a term.
+/// Returns the store key of the index entry that maps `term` to `record`.
 pub fn entry_key(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
     let mut out = term_prefix(index, term);
     out.extend_from_slice(&record.store_key());
@@ -211,9 +211,9 @@ pub fn index_of(entry: &[u8]) -> Option<u64> {
     entry.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Returns the record that an entry names. `None` if no index can have this entry.
+/// Returns the key of the record that an index entry points to. `None` if the entry is malformed.
 pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
-    // Escaping doubles a term at most.
+    // Escaping at most doubles a term's length, which bounds the search for its terminator.
     let mut pairs = entry.get(8..)?.windows(2).take(2 * TERM_BYTES_MAX + 1);
     let term = pairs.position(|pair| pair == [0, 0])?;
     RecordKey::parse(&entry.slice(8 + term + 2..))

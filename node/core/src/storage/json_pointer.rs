@@ -1,8 +1,8 @@
 //! Finds fields in a JSON document by their JSON pointers (RFC 6901).
 //!
-//! Indexes do this for each write, under the node's lock. So one pass over an object or array serves all
-//! pointers that lead through it, and builds no tree. Of all other fields only the syntax is checked: a
-//! number out of range, or half a surrogate pair, does not hide the rest of the document.
+//! Indexes do this for each write, under the node's lock, so one pass over an object or array serves all
+//! pointers through it, without building a tree. Other fields are checked only for syntax: an out-of-range
+//! number or an unpaired surrogate there does not prevent indexing the document.
 
 use std::{borrow::Cow, fmt};
 
@@ -29,7 +29,7 @@ impl BadJson {
     }
 }
 
-/// A field as it is written; `None` if the document has no such field.
+/// The raw JSON text of a field; `None` if the document has no such field.
 pub type Field<'a> = Result<Option<&'a RawValue>, BadJson>;
 
 #[cfg(test)]
@@ -61,9 +61,9 @@ struct PointerGroup<'a, 'p> {
     /// The name as a position in an array, if it is a number.
     position: Option<usize>,
     child: Option<&'a RawValue>,
-    /// Where each pointer's result belongs.
+    /// For each pointer, its index in the list of results.
     result_indexes: Vec<usize>,
-    /// What is left of each pointer below the child.
+    /// Each pointer's remaining path, relative to the child.
     suffixes: Vec<&'p str>,
 }
 
@@ -71,7 +71,7 @@ struct PointerGroup<'a, 'p> {
 fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     #[cfg(test)]
     PARSED_BYTES.set(PARSED_BYTES.get() + json.len());
-    // An empty pointer names `json` itself. The branches overwrite the results of all others.
+    // An empty pointer refers to `json` itself. The loop below overwrites the results of all other pointers.
     let itself = pointers.contains(&"").then(|| serde_json::from_str(json));
     let mut fields = vec![itself.transpose().map_err(BadJson::new); pointers.len()];
     let mut branches = group_pointers(pointers);
@@ -94,7 +94,7 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
     fields
 }
 
-/// False if the valid `json` holds data in a shape that the branch cannot address.
+/// False if the path runs into a non-null scalar, or applies a field name to a non-empty array.
 fn can_enter(json: &str, branch: &PointerGroup<'_, '_>) -> bool {
     let json = json.trim();
     match json.strip_prefix('[') {
@@ -127,7 +127,7 @@ fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
     branches
 }
 
-/// Checks the syntax of `json`, and gives each branch its child.
+/// Validates `json`, and stores in each pointer group the child value that its name selects.
 fn find_children<'a>(
     json: &'a str,
     branches: &mut [PointerGroup<'a, '_>],

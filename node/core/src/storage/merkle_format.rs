@@ -1,15 +1,15 @@
 //! The format of stored Merkle trees: an entry for each leaf, and a *seal*.
 //!
 //! ```text
-//! leaf u32 -> sums: (placement id, sum u64), ascending    the leaf has no entry if it has no records
-//! leaf u32 -> nothing                             the sums are unknown: read the records
+//! leaf u32 -> (placement id, hash u64), sorted    the leaf has no entry if it has no records
+//! leaf u32 -> nothing                             the hashes are unknown: read the records
 //! 0 u8     -> version 2 | check u64 | buckets: (id u64), ascending
-//! 255 u8 | store key -> sum u64 | name            a section of a collection, after the item with this name
-//! 255 u8 | store key -> nothing                   its sum is unknown
+//! 255 u8 | store key -> hash u64 | name           a section of a collection, after the item with this name
+//! 255 u8 | store key -> nothing                   its hash is unknown
 //! ```
 //!
 //! The seal declares that the entries match the records. Without a seal, the entries are ignored. The
-//! seal names all buckets whose records the sums include.
+//! seal names all buckets whose records the hashes include.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
@@ -18,7 +18,7 @@ use super::{MERKLE_SEAL_KEY, RecordKey, Table, Write};
 
 const VERSION: u8 = 2;
 const LEAF_HASH_BYTES: usize = 9;
-/// The prefix of the rows of sections. They follow those of all leaves.
+/// The key prefix of the rows that store the hashes of collection sections. They sort after all leaves.
 pub(crate) const SECTIONS_START: &[u8] = &[u8::MAX];
 
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
@@ -96,7 +96,7 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
         let is_whole = bytes.len() == LEAF_HASH_BYTES;
         is_whole.then(|| (Placement::from_id(bytes.get_u8()), bytes.get_u64_le()))
     });
-    // If the entry is damaged, treat the leaf's hashes as unknown.
+    // If the entry is corrupt, treat the leaf's hashes as unknown.
     let hashes = hashes.collect::<Option<_>>().unwrap_or_default();
     Some(TreeRow::Leaf(leaf, hashes))
 }
@@ -105,7 +105,7 @@ fn section_key(end: &RecordKey) -> Bytes {
     [SECTIONS_START, &end.store_key()[..]].concat().into()
 }
 
-/// Returns the write that stores a section, with the boundary before it and its sum if that is `known`.
+/// Returns the write that stores the collection section ending at `end`, with its start and hash if `known`.
 pub(crate) fn put_section(end: &RecordKey, known: Option<(&RecordKey, u64)>) -> Write {
     let value = known.map(|(start, hash)| [&hash.to_le_bytes()[..], &start.key[..]].concat());
     Write::Put {
@@ -122,7 +122,7 @@ pub(crate) fn delete_section(end: &RecordKey) -> Write {
     }
 }
 
-/// Reverses [`put_section`], but returns only the name of the earlier boundary.
+/// Reverses [`put_section`]. The section's start is returned as key bytes only, without token and bucket.
 pub(crate) fn parse_section(
     key: &Bytes,
     value: &Bytes,
@@ -141,7 +141,7 @@ mod tests {
 
     fn stored(write: Write) -> (Bytes, Bytes) {
         let Write::Put { key, value, .. } = write else {
-            unreachable!("it is put")
+            unreachable!("expected a put")
         };
         (key, value)
     }

@@ -1,13 +1,12 @@
-//! A hash trie over the token space: the sum of record hashes for each token prefix.
+//! A Merkle tree over the token space, with one hash for each token prefix.
 //!
-//! A leaf covers all tokens that share the first [`Depth`] bits. It holds the wrapping sum of
-//! the hashes of its records, and each prefix has the sum of its leaves. Equal sums mean equal
-//! *sets* of records, in whatever order they were written, and a partition has the same sum for
-//! every number of partitions. The hashes are keyed, so that nobody can construct two sets with the
-//! same sum, as would be easy with a plain xor.
+//! A leaf covers all tokens that share the first [`Depth`] bits. Its hash is the wrapping sum of its records'
+//! hashes, and a prefix's hash is the sum over its leaves. Equal hashes mean equal *sets* of records, in
+//! whatever order they were written and however the ring is partitioned. Record hashes are keyed, so that
+//! nobody can construct two sets with the same hash, as would be easy with a plain XOR.
 //!
-//! The trie is sparse: a block of 256 leaves exists only if it has records. Not decided here: what
-//! is hashed, and how the trie is kept in step with the store (`anti_entropy::merkle`).
+//! The trie is sparse: a block of 256 leaves exists only if it has records. `replica::merkle_hash` hashes
+//! records, and `anti_entropy::merkle` keeps the trie consistent with the store.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -36,9 +35,9 @@ impl Depth {
     /// The depth in the largest clusters.
     pub const MAX: Self = Self(28);
 
-    /// Returns the depth for a ring of these members: one more level for each number of nodes in
-    /// `deepens_at` that all sites have reached. Nodes count by their weight, relative to their site's
-    /// heaviest. So the node with the largest share decides, which must keep its leaves in memory.
+    /// Returns the tree depth for these members, adding one level for each node count in `deepens_at` that
+    /// every site has reached. Nodes are weighted relative to the heaviest in their site, because the node
+    /// with the largest share must still fit its leaves into memory.
     #[must_use]
     pub fn for_members(members: &[Member], deepens_at: [u32; 2]) -> Self {
         let mut sites: LiteMap<&str, (u32, u32)> = LiteMap::new();
@@ -83,7 +82,7 @@ impl Depth {
         (leaf < self.leaves()).then(|| u64::from(leaf) << (64 - self.0))
     }
 
-    /// Returns the tokens of a span that is not empty.
+    /// Returns the token range covered by `span`, which must not be empty.
     #[must_use]
     pub fn tokens(self, span: LeafRange) -> RangeInclusive<u64> {
         let last = self.first_token(span.end).map_or(u64::MAX, |end| end - 1);
@@ -182,7 +181,7 @@ impl Prefix {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LeafBlock {
     hash: u64,
-    /// One bit for each leaf in this block: set if the leaf's sum of record hashes is not zero.
+    /// One bit for each leaf in this block: set if the leaf's hash is not zero.
     nonzero_bitmap: [u64; BLOCK_LEAVES as usize / 64],
     leaves: [u64; BLOCK_LEAVES as usize],
 }
@@ -209,7 +208,7 @@ impl LeafBlock {
         self.nonzero_bitmap.iter().all(|bits| *bits == 0)
     }
 
-    /// Returns this block's leaves whose sum of record hashes is not zero, in ascending order.
+    /// Returns this block's leaves whose hash is not zero, in ascending order.
     fn nonzero_leaves(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
         let words = (0_u32..).step_by(64).zip(self.nonzero_bitmap);
         let used = words.flat_map(|(first, mut bits)| {
@@ -223,7 +222,7 @@ impl LeafBlock {
     }
 }
 
-/// A sparse Merkle tree that holds the sum of record hashes for every token prefix.
+/// A sparse Merkle tree over the token space, in which each hash is the sum of the record hashes below it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MerkleTrie {
     /// The blocks by their first leaf.
@@ -237,12 +236,12 @@ const fn block_position(leaf: u32) -> (u32, usize) {
 }
 
 impl MerkleTrie {
-    /// Adds `delta` to the sum of a leaf: the new hash of a record minus its old one.
+    /// Adds `delta` to the hash of a leaf: the new hash of a record minus its old one.
     pub fn add(&mut self, leaf: u32, delta: u64) {
         self.set(leaf, self.leaf(leaf).wrapping_add(delta));
     }
 
-    /// Sets one leaf's sum of record hashes.
+    /// Sets one leaf's hash.
     pub fn set(&mut self, leaf: u32, hash: u64) {
         let (at, offset) = block_position(leaf);
         let block = self
@@ -255,14 +254,14 @@ impl MerkleTrie {
         }
     }
 
-    /// Returns the sum of the record hashes in one leaf.
+    /// Returns the Merkle hash of one leaf.
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> u64 {
         let (at, offset) = block_position(leaf);
         self.blocks.get(&at).map_or(0, |block| block.leaves[offset])
     }
 
-    /// Returns the sum of the record hashes in a range of leaves.
+    /// Returns the Merkle hash of a range of leaves.
     #[must_use]
     pub fn hash(&self, span: LeafRange) -> u64 {
         let parts = self.blocks_in(span).map(|(at, block)| {
@@ -284,7 +283,7 @@ impl MerkleTrie {
         blocks.map(|(at, block)| (at, &**block))
     }
 
-    /// Returns the sum of the record hashes in the leaves that lie both in `all` and in one of
+    /// Returns the Merkle hash of the leaves that lie both in `all` and in one of
     /// `spans`. The spans must be in ascending order.
     #[must_use]
     pub fn hash_within(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
@@ -299,7 +298,7 @@ impl MerkleTrie {
         })
     }
 
-    /// Returns the leaves in `span` whose sum of record hashes is not zero, in ascending order.
+    /// Returns the leaves in `span` whose hash is not zero, in ascending order.
     pub fn nonzero_leaves(&self, span: LeafRange) -> impl Iterator<Item = (u32, u64)> + '_ {
         let leaves = self.blocks_in(span).flat_map(|(at, block)| {
             let used = block.nonzero_leaves();

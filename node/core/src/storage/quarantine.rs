@@ -1,12 +1,12 @@
 //! Stores records in quarantine, where nothing reads them until an operator inspects them.
 //!
-//! A record is quarantined if it is so old that tombstones of its key may have been collected
+//! A record is quarantined if it is so old that tombstones of its key may have been purged
 //! since. Reads, comparisons and transfers no longer find it, only `quorate salvage` does. It is
 //! kept in the `Meta` table, so that the move is synced. Its key there begins with its previous
 //! position, and ends with the owner (for a hint) and the time. So a node can keep several records
 //! of one key.
 //!
-//! Not decided here: which records are quarantined, and when.
+//! The callers decide which records to quarantine, and when.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
@@ -36,7 +36,7 @@ pub struct QuarantineKey {
     pub key: RecordKey,
     /// The replica that the record was kept for, if it was a hint.
     pub hint_for: Option<NodeId>,
-    /// When it was quarantined, in unix milliseconds by that node's clock.
+    /// When it was quarantined, in Unix milliseconds by that node's clock.
     pub since_ms: u64,
 }
 
@@ -130,7 +130,7 @@ pub fn move_record(
     writes
 }
 
-/// Encodes the reason and the record's bytes as the value to store in quarantine. Also used by [`put_marker`].
+/// Encodes the reason and the record's bytes as a quarantine value. Also used by [`put_marker`].
 #[must_use]
 pub fn encode_value(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
@@ -140,8 +140,8 @@ pub fn encode_value(why: QuarantineReason, record: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a value from [`encode_value`] into the reason and the record's bytes. None if the value is damaged or
-/// has a newer format. The record itself has its own checksum.
+/// Decodes a value from [`encode_value`] into the reason and the record's bytes. None if the value is corrupt
+/// or has a newer format. The record itself has its own checksum.
 #[must_use]
 pub fn decode_value(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {

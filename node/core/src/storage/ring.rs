@@ -1,4 +1,4 @@
-//! What a data directory stores about the cluster configuration.
+//! Reads and writes a node's persistent cluster state: the configuration, GC epochs and maintenance progress.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(crate) const META_CHECKPOINT_KEY: &[u8] = b"decree-pulled-by";
 
 pub(crate) const META_CLEANUP_KEY: &[u8] = b"decree-clean";
 
-/// The key of the times at which this node last agreed with the other sites.
+/// The key of the times at which anti-entropy last found this node in sync with each other site.
 pub(crate) const META_SITE_SYNC_KEY: &[u8] = b"sites-agreed";
 
 /// The key of the scrub's progress.
@@ -37,7 +37,7 @@ pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
 /// The key of the data directory's version, a little-endian `u16`. It is absent at version 1.
 pub const META_VERSION_KEY: &[u8] = b"directory-version";
 
-/// The checksummed state that a node can do without, or compute or learn again, with its name in the log.
+/// The checksummed metadata whose corruption a node can recover from, each with its name for the log.
 const RECOVERABLE_KEYS: [(&[u8], &str); 8] = [
     (META_ACCEPTOR_KEY, "the vote on the next configuration"),
     (META_CHECKPOINT_KEY, "the progress of transfers"),
@@ -61,7 +61,7 @@ const TRANSFER_SHARE_FORMAT: MetadataFormat = MetadataFormat {
     version: 1,
 };
 
-/// What a data directory stores about the cluster configuration.
+/// The cluster configuration and maintenance state that a node reads from its data directory at startup.
 #[derive(Clone, Debug, Default)]
 pub struct StoredRing {
     pub(crate) config: Option<ClusterConfig>,
@@ -73,16 +73,16 @@ pub struct StoredRing {
     pub(crate) gc_epochs: GcEpochs,
     /// The list of built indexes, if this node has ever had an index.
     pub(crate) built_indexes: Option<Bytes>,
-    /// The floors of the logs, if this node has ever trimmed one.
+    /// The positions up to which the change logs were trimmed, if any ever was.
     pub(crate) feed_trim_positions: Option<Bytes>,
-    /// When this node last agreed with the other sites, if there are any.
+    /// When this node was last in sync with each other site, if there are any.
     pub(crate) site_sync_times: Option<Bytes>,
     /// Which records may lack their rows in the table of due work.
     pub(crate) due_work_state: Option<Bytes>,
     pub(crate) scrub_progress: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
     pub(crate) directory_version: ClusterVersion,
-    /// The names of the recoverable state that is corrupt.
+    /// The names of the `RECOVERABLE_KEYS` that failed their checksum.
     pub(crate) unreadable: Vec<&'static str>,
 }
 
@@ -92,7 +92,7 @@ impl StoredRing {
     ///
     /// # Errors
     ///
-    /// If the configuration, the staged changes or the GC epochs are damaged or of a newer
+    /// If the configuration, the staged changes or the GC epochs are corrupt or of a newer
     /// release, or if `get` fails.
     pub fn read<E: From<RingDecodeError>>(
         mut get: impl FnMut(&'static [u8]) -> Result<Option<Bytes>, E>,
@@ -102,7 +102,7 @@ impl StoredRing {
         let gc_epochs = get(META_GC_EPOCHS_KEY)?;
         let gc_epochs = gc_epochs.map(|bytes| GcEpochs::from_bytes(&bytes));
         // If this key exists, the node was still moving its records into quarantine. That holds even if
-        // the key's value, the reason, is damaged.
+        // the key's value, the reason, is corrupt.
         let quarantine = get(META_QUARANTINE_KEY)?;
         let why = |bytes| {
             quarantine::decode_value(&bytes).map_or(QuarantineReason::LostWrites, |(why, _)| why)
@@ -157,7 +157,7 @@ impl StoredRing {
         Arc::new(stored.unwrap_or_else(|| ClusterConfig::initial(initial.clone())))
     }
 
-    /// The stored cluster configuration; `None` if it has not changed since the cluster was founded.
+    /// The stored cluster configuration; `None` if it has not changed since the cluster was created.
     #[must_use]
     pub const fn config(&self) -> Option<&ClusterConfig> {
         self.config.as_ref()
@@ -200,7 +200,7 @@ pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
     Write::meta(META_TRANSFER_SHARE_KEY, value)
 }
 
-/// Returns `None` if the setting is damaged. The node then learns it from its peers.
+/// Returns `None` if the setting is corrupt. The node then learns it from its peers.
 fn parse_transfer_share(bytes: &[u8]) -> Option<TransferShare> {
     let mut body = TRANSFER_SHARE_FORMAT.decode(bytes).ok()?;
     Some(TransferShare {

@@ -1,4 +1,4 @@
-//! Says which part of a table a scan reads.
+//! Key ranges and limits for scans of the store.
 
 use std::{cmp::Ordering, ops::RangeInclusive};
 
@@ -17,7 +17,7 @@ pub enum ScanOrder {
 }
 
 impl ScanOrder {
-    /// Compares two store keys. The one that a scan meets first is the lesser.
+    /// Compares two store keys in scan order.
     pub(crate) fn compare(self, left: &[u8], right: &[u8]) -> Ordering {
         match self {
             Self::Ascending => left.cmp(right),
@@ -73,7 +73,7 @@ impl StoreRange {
         self.start <= key && (self.end.is_empty() || self.end > key)
     }
 
-    /// Takes `key` out of the range, with all that a scan in this order meets before it.
+    /// Shrinks the range to the keys that a scan in this order visits after `key`.
     pub(crate) fn advance_past(&mut self, key: &Bytes, order: ScanOrder) {
         match order {
             ScanOrder::Ascending => self.start = successor(key).max(self.start.clone()),
@@ -108,8 +108,8 @@ pub struct ScanBounds {
     pub only_bucket: Option<BucketId>,
     /// True if a client waits for this scan, and it is short.
     pub is_urgent: bool,
-    /// Lets the engine stop after about this many of its own markers for deleted keys. The last item may then
-    /// be a deleted key with an empty value, which shows how far the scan has come.
+    /// Lets the scan stop after skipping about this many engine-level deletion markers. The last item may
+    /// then be a deleted key with an empty value, which marks the position to resume from.
     pub delete_markers_max: Option<usize>,
 }
 

@@ -1,8 +1,7 @@
-//! The checkpoint of a ring change or a rebuild: how far each of its transfers has come.
+//! Stores the progress of the transfers of a ring change or a rebuild, so that they resume after a restart.
 //!
-//! A node never does both at once, so it has one checkpoint.
-//!
-//! Not decided here: when it holds (`maintain::transfer::progress`).
+//! A node never runs both at the same time, so it has one checkpoint. `maintain::transfer::progress` decides
+//! whether a stored checkpoint is still valid.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +23,8 @@ pub(crate) struct Checkpoint {
     pub(crate) directories: BTreeMap<NodeId, NodeUuid>,
     /// The bytes received so far.
     pub(crate) received_bytes: u64,
-    /// The transfers that have begun, by their number in the plan: the store key at which each goes on, or
-    /// no bytes if it is complete.
+    /// For each started transfer: its index in the plan, and the store key at which it resumes. The key is
+    /// empty if the transfer is complete.
     pub(crate) cursors: Vec<(u32, Bytes)>,
 }
 
@@ -52,7 +51,7 @@ impl Checkpoint {
         })
     }
 
-    /// Returns `None` if the bytes are damaged. The transfers then begin again.
+    /// Returns `None` if the bytes are corrupt. The transfers then begin again.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = FORMAT.decode(bytes).ok()?;
         let mut checkpoint = Self {
@@ -75,7 +74,7 @@ impl Checkpoint {
     }
 }
 
-/// Returns the write that deletes the checkpoint, because the records that it counts are gone.
+/// Returns the write that deletes the checkpoint, for use when the transferred records have been lost.
 pub(crate) const fn delete() -> Write {
     Write::Delete {
         table: Table::Meta,

@@ -1,5 +1,5 @@
-//! The arguments and the single attempts of `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`. The server waits
-//! between the attempts.
+//! Argument parsing and non-blocking attempts for `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`. The server
+//! implements the waiting between attempts.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     resp::Reply,
 };
 
-/// A command that takes one element from the first of its keys that has one.
+/// A blocking command that pops one element from the first of its keys that is not empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockingPop {
     /// The first element of a list.
@@ -25,17 +25,17 @@ pub enum BlockingPop {
 }
 
 impl BlockingPop {
-    /// True if it takes from a sorted set.
+    /// True if the command pops from a sorted set.
     #[must_use]
     pub const fn is_zset(self) -> bool {
         matches!(self, Self::Min | Self::Max)
     }
 
-    /// Splits the arguments into the keys and the longest wait. `None` is a wait without end.
+    /// Splits the arguments into the keys and the timeout. `None` means no timeout.
     ///
     /// # Errors
     ///
-    /// If the last argument is no number of seconds.
+    /// If the last argument is not a valid, non-negative number of seconds.
     pub fn parse_args(args: &[Bytes]) -> Result<(&[Bytes], Option<Duration>), Reply> {
         let no_number = || Reply::error("timeout is not a float or out of range");
         let (seconds, keys) = args.split_last().ok_or_else(no_number)?;
@@ -49,7 +49,7 @@ impl BlockingPop {
         Ok((keys, (seconds > 0.0).then_some(wait)))
     }
 
-    /// Returns one attempt on `key`. It replies with the key and the element, or with `NilArray`.
+    /// Returns a non-blocking pop on `key`, which replies with the key and the element, or with `NilArray`.
     #[must_use]
     pub fn attempt(self, key: Bytes) -> KeyCommand {
         let pop: CommandFn = match self {

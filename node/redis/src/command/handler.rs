@@ -1,4 +1,4 @@
-//! The ways in which a command can be carried out. Each row of the table names one.
+//! The ways in which a Redis command can be executed. Each row of the command table selects one.
 
 use std::slice::Chunks;
 
@@ -10,24 +10,24 @@ use super::{
 };
 use crate::commands::CommandFn;
 
-/// What carries out a command.
+/// How a Redis command is executed.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// A function of a key's value. It runs in the queue of each key.
+    /// A function that is applied to each key's value, in that key's command queue.
     Key(CommandFn, ArgSplit),
-    /// Attempts in the queues of its keys, between which the server waits.
+    /// A blocking pop. The server tries each key's queue, and waits between attempts.
     Pop(BlockingPop),
     /// A Lua script. It runs in the queue of its first key.
     Script(ScriptSource),
-    /// The commands that were queued since `MULTI`.
+    /// `EXEC`, which runs the commands queued since `MULTI`.
     Exec,
-    /// A change of the connection's subscriptions. It has one reply for each name.
+    /// A change of the connection's subscriptions, with one reply per channel or pattern.
     Subscription(SubscriptionChange),
-    /// The server, by several requests that are not atomic together.
+    /// A multi-key command that the server executes as several requests, not atomically.
     Keyspace(KeyspaceCommand),
-    /// The server.
+    /// A command that the server executes itself, such as `PING` or `INFO`.
     Server(ServerCommand),
-    /// Nothing: the command is refused, because several keys would have to change atomically.
+    /// The command is rejected, because it would have to change several keys atomically.
     CrossKey,
 }
 
@@ -36,7 +36,7 @@ pub enum Handler {
 pub enum ArgSplit {
     /// There is one key or member: the first argument.
     One,
-    /// Each has this many arguments, including itself: 1 in `DEL`, 2 in `MSET`.
+    /// Each key or member takes this many arguments, including itself: 1 in `DEL`, 2 in `MSET`.
     Each(u8, ReplyJoin),
 }
 
@@ -61,13 +61,13 @@ impl ArgSplit {
 /// What a command on keys does in a sorted bucket, where each field or member is a record of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortedSupport {
-    /// It is refused, because it needs the whole collection in one value.
+    /// The command is rejected, because it needs the whole collection in one value.
     Unsupported,
-    /// It works on the key's string, as in other buckets.
+    /// The command operates on the key's string value, as in unsorted buckets.
     Unchanged,
-    /// It works on the records of the fields or members that it names.
+    /// The command operates on the records of the fields or members in its arguments.
     Items(ItemCommand, ArgSplit),
-    /// The server carries it out by range queries.
+    /// The server executes the command with range queries over the collection.
     Range(RangeCommand),
 }
 
@@ -163,7 +163,7 @@ pub enum ServerCommand {
     Unwatch,
     Wait,
     Watch,
-    /// A routing mode of Redis Cluster. It changes nothing, because every node serves every key.
+    /// `ASKING`, `READONLY` or `READWRITE`. These have no effect, because every node serves every key.
     Routing,
 }
 
@@ -187,12 +187,12 @@ pub enum SubscriptionChange {
     Unsubscribe(Topic),
 }
 
-/// The kind of a subscription. Each kind has its own names.
+/// The kind of a pub/sub subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
     /// A channel of `PUBLISH`.
     Channel,
-    /// A glob pattern of such channels.
+    /// A glob pattern that matches `PUBLISH` channels.
     Pattern,
     /// A channel of `SPUBLISH`.
     Shard,

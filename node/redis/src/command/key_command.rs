@@ -1,4 +1,4 @@
-//! A step: the part of a command that is applied to one key, in that key's queue.
+//! The part of a Redis command that applies to one key, called a *step*. It runs in that key's queue.
 
 use std::{fmt, sync::Arc};
 
@@ -16,13 +16,13 @@ pub struct KeyCommand {
     action: KeyAction,
     /// True if the command may write.
     pub writes: bool,
-    /// The command's effect, if it can be carried out without reading the key first.
+    /// The kind of change, which may let the queue skip reading the key first.
     pub(crate) effect: KeyEffect,
     /// An estimate of the bytes that this command has to process, not counting the key's stored value.
     pub(crate) cost_bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
     pub(super) wraps_reply: bool,
-    /// True if a count can make the reply far larger than the value.
+    /// True if a count argument can make the reply far larger than the value, as in `SRANDMEMBER`.
     pub(crate) repeats_elements: bool,
 }
 
@@ -36,7 +36,7 @@ enum KeyAction {
     CausalPut(Box<CausalPut>),
 }
 
-/// A put that the queue sends as it is. Only the replicas can tell which siblings its context covers.
+/// A put that the queue forwards unchanged, as only the replicas know which siblings its context replaces.
 #[derive(Clone, Debug)]
 pub(crate) struct CausalPut {
     pub(crate) value: Bytes,
@@ -53,30 +53,30 @@ impl fmt::Debug for KeyAction {
     }
 }
 
-/// The effect of a command that does not depend on the key's present value, so that the queue can skip
-/// the read.
+/// How a command depends on and changes the key's current value. The queue uses this to skip the read, or to
+/// send a more specific write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyEffect {
-    /// No shortcut: the command must read the key's present value.
+    /// The general case: the command must read the key's current value.
     NeedsValue,
     /// The command overwrites the key, whatever its present value is.
     Replaces,
     /// The command deletes the key, whatever its present value is.
     Deletes,
-    /// The command needs to know only whether the key has a value, so siblings do not stop it.
+    /// The command depends only on whether the key exists, so it also works on a key with siblings.
     NeedsPresence,
-    /// The command changes only when the value expires.
+    /// The command changes only the expiry time.
     Renews,
     /// The command adds this amount to a number.
     Adds(i64),
-    /// The command sets the fields of a hash that its arguments name, each before its value.
+    /// The command sets hash fields. Its arguments are pairs of field and value.
     SetsFields,
-    /// The command removes the fields of a hash that its arguments name.
+    /// The command removes the hash fields listed in its arguments.
     RemovesFields,
 }
 
 impl KeyEffect {
-    /// Returns the shortcut of `SET` with these arguments after the key.
+    /// Returns the effect of `SET`, given the arguments after the key.
     pub(super) fn of_set(args: &[Bytes]) -> Self {
         match args {
             [_] => Self::Replaces,
@@ -87,8 +87,8 @@ impl KeyEffect {
         }
     }
 
-    /// The read is skipped only if the time to live is certainly valid. With an invalid one the command
-    /// fails, and the old value stays.
+    /// Returns the effect of `SETEX`. The read is skipped only if the TTL is certainly valid, because a
+    /// failed command keeps the old value.
     pub(super) fn of_setex(args: &[Bytes]) -> Self {
         match integer(&args[0]) {
             Ok(ttl) if (1..1 << 40).contains(&ttl) => Self::Replaces,
@@ -119,8 +119,8 @@ impl KeyCommand {
         }
     }
 
-    /// Returns a put with the client's own causal context. It replies 1, or 0 if the context is a condition
-    /// that fails. It must be the only step of its submission.
+    /// Returns a put with a client-supplied causal context. It replies 1, or 0 if the context acts as a
+    /// precondition and does not match. It must not be combined with other commands in a transaction.
     #[must_use]
     pub fn causal_put(value: Bytes, context: Option<Bytes>) -> Self {
         Self {
@@ -133,7 +133,7 @@ impl KeyCommand {
         }
     }
 
-    /// Returns the arguments after the key. Only a command of the table has any.
+    /// Returns the arguments after the key. Empty unless this is a built-in command.
     pub(crate) fn arguments(&self) -> &[Bytes] {
         match &self.action {
             KeyAction::Builtin(_, args) => args,
@@ -148,8 +148,8 @@ impl KeyCommand {
         }
     }
 
-    /// Returns a step that is not in the table, such as a script. `function` runs again if the write of its
-    /// result loses a race. `bytes` estimates its work.
+    /// Wraps a custom operation, such as a script. `function` runs again if writing its result conflicts with
+    /// another writer. `bytes` estimates how much data it processes.
     pub fn custom(
         writes: bool,
         bytes: usize,
@@ -165,7 +165,7 @@ impl KeyCommand {
         }
     }
 
-    /// Returns the step of `COPY` on its destination. `stored` is the source's value as the bucket holds it.
+    /// Returns the command that writes the destination of `COPY`. `stored` is the encoded source value.
     #[must_use]
     pub fn copy_of(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
         Self::custom(true, stored.len(), move |entry, _| {
@@ -188,7 +188,7 @@ impl KeyCommand {
             KeyAction::Custom(function) => Ok(function(entry, env)),
             KeyAction::CausalPut(_) => Err(Reply::error("a put with a context must run alone")),
         };
-        // The node would add this expiry too, but only after the later commands of the same write.
+        // Apply the bucket's default TTL now, not in the node, so that later commands of the batch see it.
         if entry.changed && entry.value.is_some() && entry.expires_at_ms.is_none() {
             let times = env.time_ms.zip(env.ttl_ms);
             entry.expires_at_ms = times.map(|(now_ms, ttl_ms)| now_ms.saturating_add(ttl_ms));

@@ -1,6 +1,6 @@
-//! A row of the table of commands, and what follows from it for one call.
+//! A row of the Redis command table, and the methods that apply it to a call.
 //!
-//! `words` are always the name and the arguments of a call whose arity has been checked.
+//! `argv` is always the command name followed by the arguments, with the arity already checked.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use crate::{
     resp::{ARGUMENT_BYTES_MAX, Argv},
 };
 
-/// All that is known of a Redis command.
+/// The definition of a Redis command: its syntax, permissions and implementation.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec {
     /// The command's name in lower case.
@@ -22,16 +22,16 @@ pub struct CommandSpec {
     /// The number of words including the name, as in Redis. A negative number -n means at least n.
     pub arity: i32,
     pub(super) flags: &'static [Flag],
-    /// Which of its words are keys.
+    /// Which arguments are keys.
     pub keys: KeyPositions,
-    /// On what the user needs a right: the right to write if the command may write, otherwise to read.
+    /// The resource that the user needs access to: write access if the command may write, else read access.
     pub scope: AccessScope,
-    /// What carries it out.
+    /// How the command is executed.
     pub handler: Handler,
-    /// What replaces a [`Handler::Key`] in a sorted bucket.
+    /// How a [`Handler::Key`] command is executed in a sorted bucket.
     pub sorted_support: SortedSupport,
     pub(crate) cost: CostModel,
-    /// Takes the arguments after the key.
+    /// Derives the command's [`KeyEffect`] from the arguments after the key.
     pub(super) effect: fn(&[Bytes]) -> KeyEffect,
     /// The row that applies instead if the source and the destination are the same key.
     pub(super) if_same_key: Option<&'static Self>,
@@ -40,41 +40,41 @@ pub struct CommandSpec {
 /// A property of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
-    /// It may write.
+    /// The command may write.
     Write,
-    /// It may write even in a bucket of counters.
+    /// The command may write even in a counter bucket.
     Counter,
-    /// It works on a hash.
+    /// The command operates on a hash.
     Hash,
-    /// It removes a key's expiry, so a bucket with a time to live refuses it.
+    /// The command removes a key's expiry, so a bucket with a default TTL rejects it.
     RemovesTtl,
-    /// It is allowed before the client has authenticated.
+    /// The command is allowed before the client has authenticated.
     NoAuth,
-    /// It is allowed on a RESP2 connection that has subscriptions.
+    /// The command is allowed on a RESP2 connection that has subscriptions.
     WhileSubscribed,
-    /// It is refused after `MULTI`.
+    /// The command is rejected inside `MULTI`.
     NoMulti,
-    /// It runs at once after `MULTI`, instead of being queued.
+    /// The command runs immediately inside `MULTI`, instead of being queued.
     Immediate,
-    /// Without a key it touches no data, so a transaction that contains it is still atomic.
+    /// Unless given a key, the command accesses no data, so it does not affect a transaction's atomicity.
     NoData,
-    /// It need not wait for the earlier commands of its pipeline.
+    /// The command need not wait for earlier commands in its pipeline.
     Unordered,
 }
 
-/// The resource on which a command needs a right.
+/// The resource for which a command requires permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessScope {
-    /// No data and no messages: every user may run it.
+    /// Every user may run the command, because it accesses neither data nor pub/sub messages.
     Public,
     /// The selected database.
     Database,
-    /// The selected database. It is only read if options follow the two keys, as these may name another
-    /// destination. The handler checks the destination.
+    /// The selected database, as the source of `COPY`. Read access suffices if options follow the two keys,
+    /// because they may select another destination database. The handler checks the destination.
     SourceDatabase,
     /// All databases.
     AllDatabases,
-    /// What all users do. It needs the role `admin`.
+    /// The activity of all users, as in `SLOWLOG`. Requires the role `admin`.
     Admin,
     /// The channel in the first argument.
     FirstChannel,
@@ -84,25 +84,25 @@ pub enum AccessScope {
     NumSub,
 }
 
-/// With what the work of a command grows, besides the sizes of its arguments and of the value.
+/// How a command's CPU cost scales, beyond the size of its arguments and of the stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CostModel {
-    /// With nothing else.
+    /// The cost is linear in the size of the arguments and the value.
     Linear,
-    /// With the bits of the value.
+    /// The cost grows with the number of bits in the value, as in `BITCOUNT`.
     Bits,
-    /// With an offset, up to which the value grows.
+    /// The cost grows with an offset argument, to which the value is extended, as in `SETRANGE`.
     Offset,
-    /// With a count of random elements, which may repeat.
+    /// The cost grows with a requested number of random elements, which may repeat.
     Count,
-    /// With the length of a pattern times that of the names.
+    /// The cost grows with the length of a glob pattern times the length of the matched names.
     Pattern,
 }
 
-/// Which words of a command are keys. The name is word 0.
+/// The positions of the keys in a command's `argv`. The command name has index 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPositions {
-    /// No word.
+    /// The command has no keys.
     None,
     /// A range that begins at the first argument.
     Range {
@@ -111,7 +111,7 @@ pub enum KeyPositions {
         /// The distance from one key to the next.
         step: u8,
     },
-    /// The word at this index is the number of the keys that follow it.
+    /// The argument at this index is the number of keys that follow it, as in `EVAL`.
     Counted(u8),
 }
 
@@ -160,7 +160,7 @@ impl CommandSpec {
         })
     }
 
-    /// Returns the key of a call that is one step in that key's queue.
+    /// Returns the call's key if the whole call can run in that one key's queue, and `None` otherwise.
     #[must_use]
     pub fn queue_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
         let mut keys = self.keys_of(argv)?;
@@ -178,8 +178,8 @@ impl CommandSpec {
         }
     }
 
-    /// Returns the step for a call with one key, and the arguments `args` after it. Its reply is that of the
-    /// whole command. `None` unless the handler is a [`Handler::Key`].
+    /// Builds the [`KeyCommand`] for a single-key call, given the arguments after the key. It produces the
+    /// call's complete reply. `None` unless the handler is a [`Handler::Key`].
     #[must_use]
     pub fn step(&self, args: &[Bytes]) -> Option<KeyCommand> {
         let Handler::Key(apply, split) = self.handler else {
@@ -190,14 +190,14 @@ impl CommandSpec {
         Some(step)
     }
 
-    /// Returns the step for one of the command's keys. The caller joins the replies.
+    /// Builds the [`KeyCommand`] for one of the call's keys. The caller combines the replies.
     pub(crate) fn partial_step(&self, apply: CommandFn, args: Argv) -> KeyCommand {
         let effect = (self.effect)(&args);
         let mut step = KeyCommand::new(apply, args, self.writes(), effect);
         step.repeats_elements = self.cost == CostModel::Count;
         match self.cost {
             CostModel::Linear | CostModel::Bits => {}
-            // A tiny argument can cause any amount of work, so assume the most.
+            // A short argument can cause any amount of work, so assume the worst case.
             CostModel::Offset | CostModel::Count | CostModel::Pattern => {
                 step.cost_bytes = ARGUMENT_BYTES_MAX;
             }

@@ -1,5 +1,5 @@
-//! The table of Redis commands. A row has the name, the arity, the flags and the handler, and then what
-//! differs from the defaults of `row`.
+//! The table of Redis commands. Each row gives the name, arity, flags and handler, followed by builder calls
+//! that override the defaults of `row`.
 
 use bytes::Bytes;
 
@@ -219,7 +219,7 @@ pub const SMEMBERS: CommandSpec = key("smembers", 2, &[], sets::smembers).range(
 /// `TYPE`, which the server also runs as a part of other commands.
 pub const TYPE: CommandSpec = key("type", 2, &[], keys::key_type).range(Range::Type);
 
-/// Returns the command of this name, in any case.
+/// Looks up a command by its case-insensitive name.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     let lower = || name.iter().map(u8::to_ascii_lowercase);
@@ -227,11 +227,11 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     found.ok().map(|index| &COMMANDS[index])
 }
 
-/// Looks up the Redis command that a client's words (name and arguments) call.
+/// Looks up the command for `argv`, which holds the name and the arguments.
 ///
 /// # Errors
 ///
-/// If there is no such command, or it needs another number of arguments.
+/// If the command is unknown, or the number of arguments is wrong.
 pub fn find(argv: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
     let named = argv.first().and_then(|name| lookup(name));
     let named = named.ok_or_else(|| unknown_command(argv))?;
@@ -261,7 +261,7 @@ const ALL: KeyPositions = KeyPositions::Range { last: -1, step: 1 };
 const ALL_BUT_LAST: KeyPositions = KeyPositions::Range { last: -2, step: 1 };
 const PAIRS: KeyPositions = KeyPositions::Range { last: -1, step: 2 };
 
-/// By default a command needs a right on the database, so a new one is not open by mistake.
+/// Creates a row with defaults. It requires database access, so that no command is public by mistake.
 const fn row(
     name: &'static str,
     arity: i32,
@@ -291,7 +291,7 @@ const fn key(
     row(name, arity, flags, Handler::Key(apply, One)).keys(FIRST)
 }
 
-/// Like `key`, for a command that works alike in a sorted bucket.
+/// Like `key`, for a string command, which behaves the same in a sorted bucket.
 const fn string(
     name: &'static str,
     arity: i32,

@@ -15,7 +15,7 @@ use crate::{
     value::{KeyState, Value},
 };
 
-/// The contents of one type of value.
+/// The container inside a hash, set, sorted set or list [`Value`].
 pub(super) trait Collection: Clone + Default {
     fn of(value: &Value) -> Option<&Self>;
     fn of_mut(value: &mut Value) -> Option<&mut Self>;
@@ -60,8 +60,8 @@ pub(super) fn view<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply>
     }
 }
 
-/// A collection that is taken out of its key. A command that changes it must call [`store`](Self::store).
-/// Otherwise it goes back when it is dropped, and the key counts as unchanged.
+/// A collection that is temporarily moved out of its key. A command that changes it must call
+/// [`store`](Self::store). Otherwise it is moved back on drop, and the key counts as unchanged.
 pub(super) struct EditGuard<'a, T: Collection> {
     entry: Option<&'a mut KeyState>,
     contents: T,

@@ -175,7 +175,7 @@ fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
     replies
 }
 
-/// Queues all commands at once and runs them. Returns their replies, and the number of node requests.
+/// Queues all commands together and runs them. Returns their replies, and the number of node requests.
 fn run_batch(register: &mut FakeStrongKey, commands: &[&str]) -> (Vec<Replies>, usize) {
     run_batch_at(Some(1_000), register, commands)
 }
@@ -299,7 +299,7 @@ fn siblings_and_corrupt_values_allow_only_delete() {
     }
 }
 
-/// An answer as `redis-cli` shows it, more or less.
+/// Formats a reply as one line of simplified RESP.
 fn format_reply(reply: &Reply) -> String {
     let mut out = BytesMut::new();
     Encoder::new(reply.clone(), 2).fill(&mut out, usize::MAX);
@@ -394,7 +394,7 @@ fn transaction_aborts_if_watched_version_changed() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// Also with a value that is damaged or becomes too large, and on a node that does not know the time.
+    /// Includes corrupt values, values that grow too large, and an unsynchronized clock.
     #[test]
     fn batched_commands_equal_sequential_execution(
         first in prop::sample::select(vec![&b"7"[..], b"9223372036854775806", b"\xc1Rh"]),
@@ -414,7 +414,7 @@ proptest! {
         prop_assert_eq!(shared.expires_at_ms, single.expires_at_ms);
     }
 
-    /// Two nodes push to one list and add to its length. Answers may be lost.
+    /// Two nodes push to the same list concurrently, and responses may be lost.
     #[test]
     fn commands_from_two_nodes_apply_at_most_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
         let mut register = FakeStrongKey::default();
@@ -553,7 +553,7 @@ fn reply_limit_aborts_transaction_and_splits_batch() {
     assert_eq!((register.value, register.version), (None, 0));
 }
 
-/// A deadline that a step can make pass.
+/// A deadline that the test triggers explicitly.
 #[derive(Debug, Default)]
 struct ManualDeadline(AtomicBool);
 
@@ -565,7 +565,7 @@ impl Deadline for ManualDeadline {
 
 type FinishedJobs = Vec<(usize, Replies)>;
 
-/// Runs the queue until it is idle or puts a submission off. Returns who is done, and the read that is next.
+/// Runs the queue until it is idle or defers a submission. Returns the finished jobs and the deferred read.
 fn until_deferred(
     queue: &mut KeyQueue<usize>,
     register: &mut FakeStrongKey,
@@ -635,7 +635,7 @@ fn transaction_without_reply_memory_fails_alone() {
     assert_eq!(register.value, Some("kept".into()));
 }
 
-/// Returns the last reply to commands that share a write.
+/// Runs the commands as one batch, and returns the last reply.
 fn last_reply(commands: &[&str]) -> Reply {
     let (mut results, _) = run_batch(&mut FakeStrongKey::default(), commands);
     results.pop().unwrap().unwrap().unwrap().remove(0)

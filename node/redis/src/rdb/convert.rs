@@ -19,32 +19,32 @@ use crate::{
     value::Value,
 };
 
-/// Why a key of a snapshot does not move into a bucket.
+/// Why a key of a snapshot is not imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipReason {
     /// The value is a stream.
     Stream,
     /// The value is an array.
     Array,
-    /// The value has the type of a module.
+    /// The value's type is defined by a Redis module.
     Module,
-    /// Fields of the hash expire, and the bucket is not sorted.
+    /// The hash has per-field expiry, which requires a sorted bucket.
     FieldExpiry,
     /// The value is a list or a sorted set, and the bucket is sorted.
     ListOrZset,
     /// The bucket stores documents, and the value cannot become one.
     NotDocument,
-    /// The value exceeds the bucket's limits. In a sorted bucket, the fields and members that fit do move.
+    /// The value exceeds the bucket's limits. In a sorted bucket, the members that fit are still imported.
     TooLarge,
     /// The key is empty or too long.
     KeyLength,
-    /// The key has expired, or has no element that is still there.
+    /// The key has expired, or has no unexpired elements.
     Expired,
     /// The key is in another database, which has this number.
     OtherDatabase(u16),
 }
 
-/// A value to write: that of a key, or in a sorted bucket that of an item.
+/// A record to import: a whole key or, in a sorted bucket, one field or member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotRecord {
     /// The key, and the sort key of an item.
@@ -55,7 +55,7 @@ pub struct SnapshotRecord {
     pub expires_at_ms: Option<u64>,
 }
 
-/// Which keys of a snapshot are wanted, and what their bucket takes.
+/// The selection of keys to import, and the settings of the destination bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct ImportTarget {
     /// The number of the database in the snapshot.
@@ -64,15 +64,15 @@ pub struct ImportTarget {
     pub is_sorted: bool,
     /// True if the bucket stores each hash as a JSON document.
     pub is_document: bool,
-    /// The bucket's limit for a value.
+    /// The bucket's maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// Keys that expire by this time, in Unix milliseconds, do not move.
+    /// The current time in Unix milliseconds. Keys that have expired by then are skipped.
     pub now_ms: u64,
 }
 
 impl ImportTarget {
     /// Reads the value of `key`, which `reader` has just returned, and passes its records to `write`.
-    /// Returns the obstacle if the key does not move, or not all of it.
+    /// Returns the reason if all or part of the key is skipped. Fails if the snapshot is unreadable.
     pub fn convert(
         &self,
         reader: &mut SnapshotReader<impl BufRead>,
@@ -166,7 +166,7 @@ impl ImportTarget {
     }
 }
 
-/// The elements of a key that is stored as one value.
+/// Collects the elements of a key into a single value.
 #[derive(Default)]
 struct ValueBuilder {
     value: Option<Value>,
@@ -175,7 +175,7 @@ struct ValueBuilder {
 }
 
 impl ValueBuilder {
-    /// Adds an element, if one value can hold it and has not outgrown `bytes_max`.
+    /// Adds an element. Fails if its type is unsupported, or the value already exceeds `bytes_max`.
     fn add(&mut self, element: Element, bytes_max: usize) -> Result<(), SkipReason> {
         if self.bytes > bytes_max {
             return Err(SkipReason::TooLarge);

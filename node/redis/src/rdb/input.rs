@@ -1,4 +1,4 @@
-//! The numbers and strings of which a snapshot consists, and the checksum over them.
+//! Reads the primitive numbers and strings of an RDB file, and computes its checksum.
 
 use std::io::{self, BufRead, ErrorKind};
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 use quorate_wire::frame::VALUE_BYTES_MAX;
 
-/// Longer strings are skipped. One string may pack a whole collection, less tightly than a record does.
+/// Longer strings are skipped. This exceeds the value limit, as a packed collection may shrink on import.
 const STRING_BYTES_MAX: u64 = 4 * VALUE_BYTES_MAX as u64;
-/// LZF turns three bytes into 264 at most.
+/// The maximum compression ratio of LZF: three bytes expand to at most 264.
 const LZF_RATIO_MAX: u64 = 88;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -17,7 +17,7 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 #[derive(Debug, thiserror::Error)]
 #[error("{cause} (at byte {offset})")]
 pub struct SnapshotError {
-    /// What is wrong.
+    /// The kind of error.
     pub cause: RdbError,
     /// The number of bytes that had been read.
     pub offset: u64,
@@ -32,25 +32,25 @@ pub enum RdbError {
     /// The format has this version, which is older than that of Redis 5.
     #[error("its version {0} is too old: load it into Redis 6 or later, and save it again")]
     OldVersion(u32),
-    /// The input ends within the snapshot.
+    /// The input ends before the snapshot does.
     #[error("it is truncated")]
     Truncated,
-    /// The bytes are not those that the server wrote.
+    /// The checksum does not match.
     #[error("it is corrupt: the checksum does not match")]
     Checksum,
     /// The named part breaks the rules of the format.
     #[error("it is corrupt: {0} is invalid")]
     Invalid(&'static str),
-    /// An entry has this type. Entries have no length, so it cannot be skipped.
+    /// An entry has this unknown type. It cannot be skipped, because entries have no length field.
     #[error("it has an entry of the unknown type {0}, so it is corrupt or from a newer server")]
     UnknownType(u8),
-    /// The input goes on after the checksum.
+    /// More data follows the checksum.
     #[error("more data follows its end, as in an append-only file")]
     TrailingData,
-    /// The snapshot says that it is the first of the files of an append-only file.
+    /// The snapshot is the base of a multi-part append-only file, so it lacks later writes.
     #[error("it is only the base of an append-only file, and lacks the later writes")]
     AppendOnlyBase,
-    /// The input has failed.
+    /// Reading the input failed.
     #[error("{0}")]
     Io(io::Error),
 }
@@ -65,7 +65,7 @@ impl From<io::Error> for RdbError {
     }
 }
 
-/// The bytes of a snapshot, with the count and the checksum of those that were read.
+/// A reader that tracks the offset and the running checksum of a snapshot.
 pub(super) struct RdbInput<R> {
     source: R,
     digest: Digest<'static, u64, Table<16>>,
@@ -96,7 +96,7 @@ impl<R: BufRead> RdbInput<R> {
         Ok(self.source.fill_buf()?.is_empty())
     }
 
-    /// Passes the next `count` bytes to `each`, in pieces.
+    /// Passes the next `count` bytes to `each`, in chunks.
     fn read_chunks(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), RdbError> {
         while count > 0 {
             let buffer = self.source.fill_buf()?;
@@ -187,7 +187,7 @@ impl<R: BufRead> RdbInput<R> {
         let stored = self.number()?;
         let length = self.number()?;
         let invalid = RdbError::Invalid("a compressed string");
-        // Otherwise a damaged length would pass for a value that is only too large.
+        // Reject an impossible ratio, so that a corrupt length is not skipped as an oversized value.
         if length > stored.saturating_mul(LZF_RATIO_MAX) {
             return Err(invalid);
         }
@@ -214,7 +214,7 @@ fn decompress(mut rest: &[u8], length: u64) -> Option<Vec<u8>> {
             }
             let distance = (low << 8) + usize::from(*rest.split_off_first()?) + 1;
             let from = out.len().checked_sub(distance)?;
-            // A reference may reach into the bytes that it produces.
+            // Copy byte by byte, because a back-reference may overlap its own output.
             for at in from..from + count + 2 {
                 out.push(out[at]);
             }

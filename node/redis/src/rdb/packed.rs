@@ -54,7 +54,7 @@ impl Packing {
         Ok(())
     }
 
-    /// Removes all but the elements. Returns their count if it is stated, and the width of an intset.
+    /// Strips the header and terminator. Returns the element count if known, and an intset's integer width.
     fn header(self, packed: &mut Bytes) -> Option<(Option<usize>, usize)> {
         let length = packed.len();
         let first = size(packed, 4)?;
@@ -66,7 +66,7 @@ impl Packing {
             Self::Listpack if first == length => {}
             Self::Intset | Self::Ziplist | Self::Listpack => return None,
         }
-        // The largest count stands for all that do not fit.
+        // A count of 0xffff means that the real count does not fit into 16 bits.
         let count = Some(size(packed, 2)?).filter(|count| *count != 0xffff);
         packed.truncate(packed.strip_suffix(&[END])?.len());
         Some((count, 0))
@@ -119,7 +119,7 @@ fn listpack_element(packed: &mut Bytes) -> Option<Bytes> {
         0..0x80 => decimal(first.into()),
         0x80..0xc0 => take(packed, (first & 0x3f).into())?,
         0xc0..0xe0 => {
-            // The shifts extend the sign of 13 bits.
+            // The shifts sign-extend the 13-bit integer.
             let bits = i16::from_be_bytes([first, packed.try_get_u8().ok()?]);
             decimal(((bits << 3) >> 3).into())
         }
@@ -134,8 +134,8 @@ fn listpack_element(packed: &mut Bytes) -> Option<Bytes> {
         0xf4 => integer(packed, 8)?,
         _ => return None,
     };
-    // An element ends with its own length, seven bits to a byte. Servers put a zero before some lengths
-    // that fill their bytes exactly.
+    // Skip the element's trailing length, which has seven bits per byte. Redis adds a leading zero byte to
+    // some lengths that fill their bytes exactly.
     let width = (before - packed.len()).ilog2() as usize / 7 + 1;
     let padding = usize::from(packed.first() == Some(&0));
     take(packed, padding + width)?;

@@ -1,4 +1,4 @@
-//! The header, the entries and the end of a snapshot.
+//! Parses the header, the entries and the trailer of an RDB snapshot.
 
 use std::io::BufRead;
 
@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 9;
 /// The length of the hexadecimal mark that `redis-cli --rdb -` prints after a snapshot.
 const EOF_MARK_BYTES: usize = 40;
 
-// The first bytes of the entries that are not keys.
+// The opcodes of the entries that are not keys.
 const OPCODE_SLOT_INFO: u8 = 0xf4;
 const OPCODE_FUNCTION: u8 = 0xf5;
 const OPCODE_MODULE_AUX: u8 = 0xf7;
@@ -26,7 +26,7 @@ const OPCODE_RESIZE_DB: u8 = 0xfb;
 const OPCODE_EXPIRY_MS: u8 = 0xfc;
 const OPCODE_SELECT_DB: u8 = 0xfe;
 const OPCODE_EOF: u8 = 0xff;
-/// No key has a type above this one.
+/// Opcodes up to this value introduce a key, and give the type of its value.
 const KEY_TYPE_MAX: u8 = 0x7f;
 
 /// Whether the bytes begin with the header of a snapshot.
@@ -42,14 +42,14 @@ fn header(bytes: [u8; HEADER_BYTES]) -> Option<(Dialect, u32)> {
     Some((dialect, str::from_utf8(digits).ok()?.parse().ok()?))
 }
 
-/// Something that a snapshot contains.
+/// A top-level entry of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotEntry {
     /// A key. Its value follows.
     Key(SnapshotKey),
-    /// A library of functions, by its name.
+    /// The name of a Redis function library.
     Functions(Bytes),
-    /// What a module keeps beside the keys, by its name.
+    /// The name of a Redis module's auxiliary data.
     ModuleData(Bytes),
 }
 
@@ -58,7 +58,7 @@ pub enum SnapshotEntry {
 pub struct SnapshotKey {
     /// The number of the key's database.
     pub database: u16,
-    /// The key. It is empty if it has many megabytes.
+    /// The key, or empty if it exceeds the reader's string limit of several megabytes.
     pub name: Bytes,
     /// When the key expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
@@ -76,7 +76,7 @@ pub struct SnapshotReader<R> {
 }
 
 impl<R: BufRead> SnapshotReader<R> {
-    /// Reads the header.
+    /// Reads the header. Fails if it is missing, or the format is older than that of Redis 5.
     pub fn new(source: R) -> Result<Self, SnapshotError> {
         let mut input = RdbInput::new(source);
         let dialect = input.array().and_then(|bytes| match header(bytes) {
@@ -94,19 +94,19 @@ impl<R: BufRead> SnapshotReader<R> {
         })
     }
 
-    /// Returns the next entry. If the value of the last key was not asked for, it is checked and dropped.
-    /// `None` means that the snapshot has ended as it should; do not call again then, nor after an error.
+    /// Returns the next entry, after validating and skipping the previous key's value if it is still unread.
+    /// Returns `None` at the end of a valid snapshot. Do not call this again after `None` or an error.
     pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, SnapshotError> {
         self.elements(&mut drop)?;
         self.entry().map_err(|cause| self.input.error(cause))
     }
 
-    /// Whether the snapshot has ended with a checksum that matches. A server may be set to write none.
+    /// Whether the snapshot ended with a matching checksum. Redis can be configured to omit the checksum.
     pub const fn is_verified(&self) -> bool {
         self.is_verified
     }
 
-    /// Whether the entries so far show a node of a Redis Cluster. Redis before 7.4 leaves no such sign.
+    /// Whether the entries so far identify a Redis Cluster shard. Not detectable before Redis 7.4.
     pub const fn is_cluster_shard(&self) -> bool {
         self.is_cluster_shard
     }
@@ -181,7 +181,7 @@ impl<R: BufRead> SnapshotReader<R> {
         if self.input.is_at_end()? {
             return Ok(());
         }
-        // An append-only file begins with a snapshot. To ignore the rest would lose its newest writes.
+        // Reject trailing data: it may be the commands of an append-only file, which would be lost.
         let mark = self.input.array::<EOF_MARK_BYTES>();
         if mark.is_ok_and(|mark| mark.iter().all(u8::is_ascii_hexdigit))
             && self.input.is_at_end()?

@@ -12,7 +12,7 @@ use super::{
 /// The length of the id of a stream's entry.
 const STREAM_ID_BYTES: u64 = 16;
 
-/// The server that wrote a snapshot. The two give different meanings to the types from 22 on.
+/// The server that wrote a snapshot. Redis and Valkey interpret type codes from 22 upwards differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dialect {
     /// Redis, and Valkey before version 9.
@@ -56,7 +56,7 @@ impl Element {
     }
 }
 
-/// Reads one value, and passes its elements on. It holds one string of the snapshot at a time.
+/// Streams the elements of one value to a callback, with only one string in memory at a time.
 pub(super) struct ValueReader<'a, R> {
     pub(super) input: &'a mut RdbInput<R>,
     pub(super) on_element: &'a mut dyn FnMut(Element),
@@ -85,7 +85,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             (12, _) => self.read_packed(Ziplist, scored),
             (17, _) => self.read_packed(Listpack, scored),
             (14, _) => self.repeat(|this| this.read_packed(Ziplist, list_item)),
-            // A part of a list is either one large element, or packed.
+            // Each quicklist node is either one large element or a listpack.
             (18, _) => self.repeat(|this| match this.input.number()? {
                 1 => this.read_single(Element::ListItem),
                 2 => this.read_packed(Listpack, list_item),
@@ -102,8 +102,8 @@ impl<R: BufRead> ValueReader<'_, R> {
         }
     }
 
-    /// Reads a count, and then as many parts. Each part takes a byte or more, so a false count ends with the
-    /// input.
+    /// Reads a count, and calls `part` that many times. Each call consumes at least one byte, so a corrupt
+    /// count fails at the end of the input.
     fn repeat(&mut self, part: impl Fn(&mut Self) -> Result<(), RdbError>) -> Result<(), RdbError> {
         (0..self.input.number()?).try_for_each(|_| part(self))
     }
@@ -155,7 +155,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     fn expiring_fields(&mut self) -> Result<(), RdbError> {
         let earliest = self.input.time_ms()?.unwrap_or(0);
         self.repeat(|this| {
-            // Zero means no expiry, and one means the earliest.
+            // The expiry is stored as its offset from `earliest` plus one. Zero means no expiry.
             let later = this.input.number()?.checked_sub(1);
             this.field(|_| Ok(later.map(|later| earliest.saturating_add(later))))
         })
@@ -169,7 +169,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         })
     }
 
-    /// Skips a stream. Each `revision` of the encoding has added to the one before.
+    /// Skips a stream. Each `revision` of the encoding adds fields to the previous one.
     fn skip_stream(&mut self, revision: u8) -> Result<(), RdbError> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
         self.repeat(|this| {
@@ -181,7 +181,7 @@ impl<R: BufRead> ValueReader<'_, R> {
         self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
         self.repeat(|this| this.skip_consumer_group(revision))?;
         if revision >= 4 {
-            // What recognises repeated adds: two limits, the adds of each producer, and two counters.
+            // The state of idempotent `XADD`: two limits, each producer's entries, and two counters.
             self.input.skip_numbers(2)?;
             self.repeat(|this| {
                 this.input.string()?;
@@ -195,7 +195,7 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn skip_consumer_group(&mut self, revision: u8) -> Result<(), RdbError> {
         let ids = |this: &mut Self| this.repeat(|this| this.input.skip(STREAM_ID_BYTES));
-        // The name and the position.
+        // The group's name and read position.
         self.input.string()?;
         self.input.skip_numbers(if revision >= 2 { 3 } else { 2 })?;
         // The pending entries: id, time and count of deliveries.
@@ -209,7 +209,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             this.input.skip(if revision >= 3 { 16 } else { 8 })?;
             ids(this)
         })?;
-        // The entries that consumers have given back.
+        // The entries that consumers have released with `XNACK`.
         if revision >= 5 { ids(self) } else { Ok(()) }
     }
 
@@ -232,11 +232,10 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 }
 
-/// Skips the data of a module, in which each number and string follows its type. Returns the name that the
-/// module has given to its data.
+/// Skips a module's data, which is a sequence of type-tagged values. Returns the module's type name.
 pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, RdbError> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    // Nine letters of six bits, and a version of ten bits.
+    // The id packs a name of nine 6-bit characters and a 10-bit version.
     let id = input.number()?;
     let name = (0..9).map(|at| LETTERS[((id >> (58 - 6 * at)) & 0x3f) as usize]);
     loop {

@@ -2,16 +2,16 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// The most bytes of a string that are encoded at once. A server counts the memory of a value or a published
-/// message, but not that of the copies which thousands of connections would hold.
+/// Long strings are encoded in chunks of this size. The server accounts for a value or published message only
+/// once, so thousands of connections must not each buffer a full copy.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// An answer to a command.
+/// A reply to a Redis command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// A short text, such as `OK`.
     Simple(&'static str),
-    /// A short text that a script has made. It has no line break.
+    /// A simple string returned by a script. It contains no line break.
     Status(String),
     /// An error. The first word is its kind.
     Error(String),
@@ -108,14 +108,14 @@ impl Reply {
     }
 }
 
-/// Encodes an answer piece by piece. A short command can ask for the same large value any number of
-/// times, so the bytes of a whole answer may not fit into memory.
+/// Encodes a reply incrementally. A short command can request the same large value any number of times, so
+/// the whole encoded reply may not fit into memory.
 #[derive(Debug)]
 pub struct Encoder {
     /// A stack of the parts that are not encoded yet.
     pending: Vec<Reply>,
     is_resp3: bool,
-    /// What is not encoded yet of a long string.
+    /// The remainder of the long string that is being encoded.
     bulk_tail: Bytes,
 }
 

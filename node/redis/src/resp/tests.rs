@@ -1,4 +1,4 @@
-//! The protocol, byte by byte.
+//! Tests of the RESP parser and encoder.
 
 use proptest::prelude::*;
 
@@ -125,7 +125,7 @@ fn doubles_are_formatted_like_redis() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases.max(2_000)))]
 
-    /// `PROPTEST_CASES=10000000 cargo test -p quorate-redis --release any_bytes` takes minutes.
+    /// For a long run: `PROPTEST_CASES=10000000 cargo test -p quorate-redis --release any_bytes`.
     #[test]
     fn parsing_any_bytes_is_independent_of_chunking(
         chunks in proptest::collection::vec(

@@ -13,7 +13,7 @@ const DEPTH_MAX: usize = 100;
 /// The text of an error or a status is cut after this many bytes.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Returns a Lua number as what it is in Lua: a float.
+/// Returns a Lua number as a float, even if `mlua` represents it as an integer.
 #[expect(clippy::cast_precision_loss, reason = "the integer was a float")]
 pub(super) fn number(value: &Value) -> Option<f64> {
     let whole = || value.as_integer().map(|whole| whole as f64);
@@ -41,13 +41,13 @@ pub(super) fn format_printf_g(number: f64, digits: u8) -> String {
     }
 }
 
-/// Returns a string as the text of an error or a status, which is one line.
+/// Truncates a string and replaces its line breaks, for use in an error or status reply.
 pub(super) fn single_line(text: &LuaString) -> String {
     let bytes = text.as_bytes();
     String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).replace(['\r', '\n'], " ")
 }
 
-/// Converts values in either direction, within the limits of a script.
+/// Converts between Redis replies and Lua values, and charges the work to the script's limits.
 pub(super) struct Converter<'a> {
     pub(super) lua: &'a Lua,
     pub(super) meter: &'a mut Meter,
@@ -75,7 +75,7 @@ impl Converter<'_> {
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    /// Converts the reply of a command.
+    /// Converts a command's reply into a Lua value.
     pub(super) fn lua_value(&mut self, reply: Reply) -> Result<Value> {
         self.budget.charge(0, self.meter)?;
         match reply {
@@ -128,7 +128,7 @@ impl Converter<'_> {
         Ok(Value::Table(table))
     }
 
-    /// Converts what a script returns. `depth` is the number of tables around the value.
+    /// Converts a script's return value into a reply. `depth` is the current nesting level of tables.
     pub(super) fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
         if let Some(text) = value.as_string() {
             return self.bytes(text).map(Reply::Bulk);

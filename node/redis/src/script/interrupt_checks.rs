@@ -1,33 +1,33 @@
 //! Makes code without calls and loops interruptible.
 //!
-//! Luau reports a step only at calls, returns and loops. But one operator can take milliseconds: `s + 1`
-//! parses a string of any length. So this module inserts checkpoints into the bytecode, such that no path has
-//! more than a few operators between two steps. A checkpoint is a long jump over nothing, which Luau reports.
+//! Luau checks for interrupts only at calls, returns and loops. But one operator can take milliseconds: `s +
+//! 1` parses a string of any length. This module therefore inserts extra checks into the bytecode, at most a
+//! few operators apart on any path. Each is a `JUMPX` with offset 0, which calls the interrupt handler.
 //!
-//! The input always comes from our own compiler. Luau's `Bytecode.h` describes it. Whatever this module does
-//! not know is refused, so a new format fails every test of scripts.
+//! The input always comes from our own compiler, in the format of Luau's `Bytecode.h`. Unknown versions and
+//! opcodes are rejected, so a format change fails every script test.
 
 /// The versions of the bytecode and of its type information.
 const VERSIONS: [u8; 2] = [14, 3];
-/// The most operators between two steps.
+/// The maximum number of variable-cost instructions between two interrupt checks.
 const OPERATORS_MAX: u8 = 4;
-/// The opcode of a jump with an offset of 24 bits. Those of other jumps have 16.
+/// The opcode of the long jump, which has a 24-bit offset. Other jumps have 16-bit offsets.
 const JUMPX: u8 = 67;
 
 /// An instruction, whose first byte is the opcode, or its auxiliary word.
 type CodeWord = [u8; 4];
 
-/// What an instruction means for the time between two steps.
+/// How an instruction affects the time between two interrupt checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OpcodeCost {
     Constant,
-    /// Its time depends on its operands.
+    /// The instruction's running time depends on its operands.
     Variable,
-    /// Luau reports it.
+    /// Luau calls the interrupt handler at this instruction.
     Interruptible,
 }
 
-/// What this module needs to know about an opcode.
+/// The properties of an opcode that matter for rewriting the bytecode.
 struct Opcode {
     cost: OpcodeCost,
     words: usize,
@@ -67,13 +67,13 @@ impl Opcode {
     }
 }
 
-/// Returns the bytecode with checkpoints. `None` if a jump becomes too long, or the format is unknown.
+/// Inserts interrupt checks into the bytecode. `None` if a jump offset overflows, or the format is unknown.
 pub(super) fn insert(bytecode: &[u8]) -> Option<Vec<u8>> {
     let mut input = BytecodeReader(bytecode.strip_prefix(&VERSIONS)?);
     for _string in 0..input.varint()? {
         input.length_prefixed()?;
     }
-    // No names of userdata types.
+    // The list of userdata type names must be empty.
     input.expect_bytes(&[0])?;
     let functions = input.varint()?;
     let mut out = input.consumed_since(bytecode).to_vec();
@@ -102,7 +102,7 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
     for _ in 0..input.varint()? {
         input.skip_constant()?;
     }
-    // The inner functions, the first line, and the name.
+    // Skip the ids of nested functions, the first line number, and the function name.
     for _ in 0..input.varint()? + 2 {
         input.varint()?;
     }
@@ -111,7 +111,7 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
 
     if has_lines {
         let lines = input.lines(count)?;
-        // Each word gets a span of its own, so the logarithm of its size and all offsets are zero.
+        // Write line info with one span per code word, so log2 of the span size and all offsets are zero.
         out.resize(out.len() + 1 + code.len(), 0);
         let mut last = 0;
         for (_, origin) in code {
@@ -120,19 +120,19 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
         }
     }
     out.extend(input.0);
-    // No names of locals and no feedback slots, which would refer to positions in the code.
+    // Local variable names and feedback slots must be absent, because their code positions would be stale.
     input.expect_bytes(&[0, 0])?;
     Some(out)
 }
 
-/// Returns the new words, each with the old position of its instruction.
+/// Inserts interrupt checks into a function. Returns each new code word with its original position.
 fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
     let mut out = Vec::new();
     let mut new_positions = vec![0; code.len()];
     let mut jumps = Vec::new();
-    // For each position: the most operators since a step, among the jumps to it. Jumps back are steps.
+    // Per jump target, the most operators executed since an interrupt check. Backward jumps always check.
     let mut arriving = vec![0; code.len()];
-    // A metamethod is entered without a step.
+    // Start at the limit, because a function may be entered as a metamethod, without an interrupt check.
     let mut operators = OPERATORS_MAX;
     let mut at = 0;
     while let Some(word) = code.get(at) {
@@ -169,7 +169,7 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
     Some(out)
 }
 
-/// Returns the number of bits below the offset of a jump.
+/// Returns the bit position of the offset within a jump instruction.
 const fn offset_shift(jump: CodeWord) -> u32 {
     if jump[0] == JUMPX { 8 } else { 16 }
 }
@@ -188,11 +188,11 @@ fn put_varint(out: &mut Vec<u8>, mut number: usize) {
     out.push(number.to_le_bytes()[0]);
 }
 
-/// The rest of some bytecode.
+/// A cursor over the unread part of the bytecode.
 struct BytecodeReader<'a>(&'a [u8]);
 
 impl<'a> BytecodeReader<'a> {
-    /// Returns what was read since the rest was `earlier`.
+    /// Returns the bytes read since the cursor was at `earlier`.
     fn consumed_since(&self, earlier: &'a [u8]) -> &'a [u8] {
         &earlier[..earlier.len() - self.0.len()]
     }
@@ -215,7 +215,6 @@ impl<'a> BytecodeReader<'a> {
         Some(digits.fold(0, |number, byte| number << 7 | usize::from(byte & 0x7f)))
     }
 
-    /// Reads a length, and so many bytes.
     fn length_prefixed(&mut self) -> Option<&'a [u8]> {
         let bytes = self.varint()?;
         self.take(bytes)
@@ -237,8 +236,8 @@ impl<'a> BytecodeReader<'a> {
         }
     }
 
-    /// Reads the lines of `count` words. A line is the base of its span plus an offset. Both are stored as
-    /// differences to the one before.
+    /// Reads the source line numbers of `count` code words. Each is the base of its span plus an offset, and
+    /// both parts are delta-encoded.
     fn lines(&mut self, count: usize) -> Option<Vec<i32>> {
         let span = 1 << self.byte()?;
         let mut lines = Vec::with_capacity(count);

@@ -1,6 +1,6 @@
 //! `cjson.encode` and `cjson.decode`.
 //!
-//! Scripts put any bytes into JSON strings, and expect them back. `serde_json` takes only UTF-8.
+//! `serde_json` cannot be used: it accepts only UTF-8, but scripts expect arbitrary bytes to round-trip.
 
 use mlua::{Error, Lua, Result, Table, Value};
 
@@ -274,7 +274,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads what follows a backslash.
+    /// Parses the escape sequence after a backslash.
     fn escape(&mut self) -> Option<char> {
         let letter = self.byte()?;
         if letter != b'u' {

@@ -1,35 +1,35 @@
-//! The limits of a script, and the count of what it has used.
+//! Meters a script's CPU and memory use, and enforces the limits.
 //!
-//! Luau reports each call, return and turn of a loop, and each attempt of a pattern to match. That is a step,
-//! and so is a checkpoint. Work that grows with the size of its data is converted to steps.
+//! CPU use is counted in *steps*. Each Luau interrupt is a step: a call, return, loop iteration, pattern
+//! match attempt or inserted check. Work that is proportional to a data size is converted to steps.
 
 use mlua::{Error, Lua, Result};
 
-/// The maximum memory of the Lua machine that runs a script, in bytes.
+/// The maximum memory of the Lua VM that runs a script, in bytes.
 pub const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of steps of a script.
 const STEPS_MAX: usize = 5_000_000;
 /// Allocating, copying or searching this many bytes counts as a step.
 pub(super) const STEP_BYTES: usize = 128;
-/// No step is reported within a stretch of code without calls, loops and operators. So each step counts once
-/// more for every so many bytes of bytecode.
+/// Each interrupt costs one extra step per this many bytes of the script's bytecode. This covers long
+/// stretches of code without calls, loops or operators, which trigger no interrupt.
 const BYTECODE_PER_STEP: usize = 4_096;
 /// The size of the heap below which garbage is not collected.
 const GC_HEAP_BYTES_MIN: usize = 2 << 20;
 /// The maximum bytes of a script's reply, of a JSON text, and of all its commands with their replies.
 const BUDGET_BYTES: usize = 16 << 20;
-/// What an element of a reply or a command counts besides its bytes.
+/// The fixed overhead charged for each element of a reply or a command, in bytes.
 const ELEMENT_BYTES: usize = 40;
 
-/// What one run of a script has used.
+/// The resource use of one run of a script.
 #[derive(Default)]
 pub(super) struct Meter {
     steps: usize,
-    /// How many steps are added to each one that Luau reports.
+    /// The extra steps charged for each Luau interrupt.
     extra_steps: usize,
     /// The size of the heap at the last step.
     heap_bytes: usize,
-    /// The size of the heap after the last collection of garbage.
+    /// The size of the heap after the last garbage collection.
     live_bytes: usize,
     is_late: Option<Box<dyn Fn() -> bool>>,
     /// The error that ends the script. Every further step fails, so catching it does not help.
@@ -46,7 +46,7 @@ impl Meter {
         }
     }
 
-    /// Ends the script with this error, unless it has one already.
+    /// Aborts the script with this error. An earlier abort error takes precedence.
     pub(super) fn abort(&mut self, error: String) -> Error {
         Error::runtime(self.abort_error.get_or_insert(error))
     }
@@ -62,7 +62,7 @@ impl Meter {
         self.limit_error(&format!("{} MiB of memory", MEMORY_BYTES_MAX >> 20))
     }
 
-    /// Counts steps. Fails if the script must end.
+    /// Charges CPU steps. Fails if the script was aborted, or has exceeded its step or time limit.
     pub(super) fn spend(&mut self, steps: usize) -> Result<()> {
         self.steps = self.steps.saturating_add(steps);
         if let Some(error) = &self.abort_error {
@@ -76,7 +76,7 @@ impl Meter {
         }
     }
 
-    /// Makes each further step count at least this many more.
+    /// Charges at least `extra_steps` additional steps for every later interrupt.
     pub(super) fn raise_step_cost(&mut self, extra_steps: usize) {
         self.extra_steps = self.extra_steps.max(extra_steps.min(STEPS_MAX));
     }
@@ -86,9 +86,9 @@ impl Meter {
         self.heap_bytes = lua.used_memory();
     }
 
-    /// Counts a step that Luau reports, and the memory that was allocated since the last one.
+    /// Handles a Luau interrupt: charges one step, plus the memory allocated since the previous interrupt.
     ///
-    /// Garbage is collected only here. Luau's own collector would hide allocations between two steps.
+    /// Garbage collection runs only here, because automatic runs would hide allocations from the meter.
     pub(super) fn step(&mut self, lua: &Lua) -> Result<()> {
         let before = std::mem::replace(&mut self.heap_bytes, lua.used_memory());
         self.spend(1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / STEP_BYTES)?;
@@ -103,8 +103,8 @@ impl Meter {
     }
 }
 
-/// Counts bytes that are held outside the Lua machine. A table can name one string any number of times, so
-/// the machine's own limit does not bound them.
+/// Limits the bytes that a script causes to be allocated outside the Lua VM. A table can reference one string
+/// any number of times, so the VM's own memory limit does not bound the copies.
 pub(super) struct ByteBudget {
     label: &'static str,
     used: usize,

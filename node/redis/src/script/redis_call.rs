@@ -1,4 +1,4 @@
-//! The commands that a script calls, carried out on a copy of its key's state.
+//! Executes a script's `redis.call` commands on a copy of its key's state.
 
 use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
@@ -20,7 +20,7 @@ const CALLS_MAX: usize = 100_000;
 /// A script's access to its key.
 pub(super) struct KeyAccess {
     key: Option<Bytes>,
-    /// The copy. It counts as changed only if this script has written.
+    /// A working copy of the key's state. Its `changed` flag reflects only this script's writes.
     pub(super) state: KeyState,
     pub(super) env: Env,
     writes: bool,
@@ -46,7 +46,8 @@ impl KeyAccess {
         }
     }
 
-    /// `redis.pcall`. Fails only if the script must end; the error of a command is a value.
+    /// Implements `redis.pcall`. Returns command errors as Lua values, and fails only to abort the
+    /// script.
     pub(super) fn call(
         &mut self,
         lua: &Lua,
@@ -66,7 +67,7 @@ impl KeyAccess {
             }
             Some(argv) => self.command(&argv, meter)?,
         };
-        // A script that went on without the time could grant a lock that never expires.
+        // Abort if the clock is unsynchronized: ignoring a failed `EXPIRE` could leave a permanent lock.
         if let Reply::Error(error) = &reply
             && reply == clock_unsynced()
         {
@@ -150,7 +151,7 @@ impl KeyAccess {
         Ok(reply)
     }
 
-    /// Estimates the steps of a command. Most commands go through the whole value.
+    /// Estimates a command's CPU cost in steps. Most commands scan the whole value.
     fn cost(&self, command: &CommandSpec, args: &[Bytes]) -> usize {
         let (elements, bytes) = match &self.state.value {
             None => (0, 0),
@@ -210,7 +211,7 @@ fn wrong_arity() -> Reply {
     Reply::error("Wrong number of args calling Redis command from script")
 }
 
-/// Ends a script that wants another key than its own.
+/// Aborts a script that accesses any key other than `KEYS[1]`.
 fn reject_other_key(why: &str, meter: &mut Meter) -> Error {
     meter.abort(format!(
         "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \

@@ -1,8 +1,8 @@
-//! The Lua machine, and the sandbox in it.
+//! The sandboxed Lua VM.
 //!
-//! Building a machine costs far more than a short script, so each thread keeps one. Scripts cannot leave
-//! anything in it: they see only the tables that `library.lua` returns, and those are read-only. Only `KEYS`,
-//! `ARGV` and the random numbers can change, and each run gets new ones.
+//! Creating a VM costs far more than running a short script, so each thread reuses one. No state leaks
+//! between scripts: they see only the read-only tables that `library.lua` returns. Only `KEYS`, `ARGV` and
+//! the random number generator are mutable, and these are reset for each run.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -21,11 +21,11 @@ use super::{
 };
 use crate::{resp::Reply, value::KeyState};
 
-/// A machine whose heap is larger after a script is dropped, so that an idle thread holds little memory.
+/// A VM is not reused if its heap exceeds this size after a script, so that idle threads use little memory.
 const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
-/// The error that Luau raises when the limit of memory refuses an allocation.
+/// The error that Luau raises when an allocation would exceed the memory limit.
 const NO_MEMORY: &str = "not enough memory";
-/// The steps that a caught error counts. Luau raises errors as exceptions of C++, which are slow.
+/// The steps charged for a caught error. Luau implements errors as C++ exceptions, which are slow.
 const CATCH_STEPS: usize = 200;
 
 thread_local! {
@@ -36,10 +36,10 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     sha1_smol::Sha1::from(bytes).digest().to_string()
 }
 
-/// Returns the bytecode of a script, or what is wrong with its syntax.
+/// Compiles a script to interruptible bytecode, or returns the compiler's error message.
 pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
-    // The attribute `@native` switches the optimizer on, which recurses over types for exponential time.
-    // So `@` may be only in strings and comments. The compiler checks just that for a control character.
+    // Allow `@` only in strings and comments: `@native` enables the optimizer, which can take exponential
+    // time. To check, compile a copy with each `@` replaced by a control character, which is invalid in code.
     if source.contains(&b'@') {
         let masked = |byte: &u8| if *byte == b'@' { 1 } else { *byte };
         let probe: Vec<u8> = source.iter().map(masked).collect();
@@ -51,8 +51,8 @@ pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
 }
 
 fn compile_unoptimized(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
-    // An optimizing compiler replaces calls of the library with its own code, which is not metered. A comment
-    // before the first statement could switch it on, so an empty statement comes first.
+    // The optimizer replaces library calls with unmetered built-ins. A `--!optimize` comment before the first
+    // statement would enable it, so prepend an empty statement.
     let compiler = Compiler::new().set_optimization_level(0);
     let bytecode = compiler.compile([b"do end ", source].concat());
     bytecode.map_err(|error| {
@@ -74,7 +74,7 @@ pub(super) struct ScriptOutcome {
     pub(super) state: KeyState,
 }
 
-/// Runs bytecode from [`compile`] on this thread's machine.
+/// Runs bytecode from [`compile`] on this thread's Lua VM.
 pub(super) fn run(
     bytecode: &[u8],
     keys: &[Bytes],
@@ -82,7 +82,7 @@ pub(super) fn run(
     access: KeyAccess,
     meter: Meter,
 ) -> ScriptOutcome {
-    // The machine is taken out while it runs, so that a panic drops it.
+    // Take the VM out of the thread-local cache, so that it is not reused after a panic.
     let vm = IDLE_VM.take().unwrap_or_else(|| {
         LuaVm::new().expect("the library is valid, and has no limit of memory yet")
     });
@@ -100,7 +100,7 @@ pub(super) fn run(
             run.error(&value).map(Err)
         }
     });
-    // Luau itself fails only for lack of memory. All other limits have stopped the meter before.
+    // Luau itself fails only when out of memory. Any other limit has already set `abort_error`.
     let result = result.unwrap_or_else(|_| Err(run.meter.out_of_memory().to_string()));
     let is_clean = vm.set_arguments(Value::Nil, Value::Nil).is_ok();
     if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
@@ -132,8 +132,8 @@ impl RunState {
         converter.reply(value, 0)
     }
 
-    /// Ends the script if this error is a lack of memory. Errors of Rust reach Lua only for that reason, or
-    /// after the meter has stopped.
+    /// Aborts the script if `error` means out of memory. Rust errors reach Lua only for that reason, or after
+    /// the script has already been aborted.
     fn check_memory(&mut self, error: &Value) -> Result<()> {
         if error.is_error() || error.as_string().is_some_and(|text| *text == NO_MEMORY) {
             return Err(self.meter.out_of_memory());
@@ -151,7 +151,7 @@ impl RunState {
         }
         let text = error.as_string().map(convert::single_line);
         let text = text.unwrap_or_else(|| "unknown error".to_owned());
-        // Redis has this message with a capital.
+        // Capitalise this message, as Redis does.
         let text = text.replace(
             "attempt to modify a readonly",
             "Attempt to modify a readonly",
@@ -182,7 +182,7 @@ impl LuaVm {
             table: lua.create_table()?,
         };
         natives.add_all()?;
-        // The library has no numbers of lines, so that errors name the line of the script.
+        // Compile the library without line numbers, so that errors report a line of the user's script.
         let compiler = Compiler::new().set_optimization_level(0).set_debug_level(0);
         let library = lua.load(include_str!("library.lua")).set_name("=library");
         let (globals, launcher) = library.set_compiler(compiler).call(natives.table)?;
@@ -214,7 +214,7 @@ impl LuaVm {
     fn strings(&self, words: &[Bytes]) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(words.len(), 0)?;
         for (word, position) in words.iter().zip(1..) {
-            // Strings whose hashes collide take quadratic time.
+            // Check the limits for each string, because interning is quadratic if hashes collide.
             if let Some(run) = &mut *self.running.borrow_mut() {
                 run.meter.spend(1)?;
             }
@@ -247,8 +247,8 @@ struct NativeFunctions<'a> {
 }
 
 impl NativeFunctions<'_> {
-    /// Adds a function, which must not call Lua code. In Lua, it returns its value, or nil and an error. It
-    /// does not raise the error: that would be an object with memory outside the machine's limit.
+    /// Registers a Rust function, which must not call Lua code. In Lua, it returns its value, or nil and an
+    /// error message. Raising the error instead would allocate an object outside the VM's memory limit.
     fn add<A: FromLuaMulti, R: IntoLua>(
         &self,
         name: &str,
@@ -312,7 +312,7 @@ impl NativeFunctions<'_> {
             run.check_memory(&error)?;
             run.meter.spend(CATCH_STEPS).map(|()| true)
         })?;
-        // The handler of errors that the script does not catch. The first levels may be in the library.
+        // Records the line of an uncaught error, skipping the library's frames, which have no line numbers.
         self.add("locate", |lua, run, error: Value| {
             let line = |level| lua.inspect_stack(level, |frame| frame.current_line().unwrap_or(0));
             run.line = (0..16).map_while(line).find(|line| *line > 0);
@@ -321,7 +321,7 @@ impl NativeFunctions<'_> {
     }
 }
 
-/// Converts a number of steps that was computed from a script's arguments, and so may be anything.
+/// Converts an untrusted step count, computed from a script's arguments. NaN counts as the maximum.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

@@ -1,4 +1,4 @@
-//! Tests of what scripts can do. `client_libraries` has the scripts of real clients, and `hostile` the attacks.
+//! Tests of Lua scripting. `client_libraries` covers the scripts of real clients, and `hostile` attacks.
 
 mod client_libraries;
 mod hostile;
@@ -31,7 +31,7 @@ fn call(source: &str, args: &str) -> ScriptCall {
     }
 }
 
-/// Shows a reply briefly, with the marks of RESP.
+/// Formats a reply on one line, with RESP type prefixes.
 fn show(reply: &Reply) -> String {
     let all = |items: &[Reply]| items.iter().map(show).collect::<Vec<_>>().join(" ");
     if let Reply::Array(items) = reply {
@@ -238,7 +238,7 @@ fn script_error_reports_line_and_rolls_back() {
         redis.setresp(4) => must be 2 or 3
         ",
     );
-    // An error that the script returns is its result.
+    // Returning an error, unlike raising one, does not roll back the script's writes.
     key.eval("redis.call('set', 'k', 'a') return {err = 'MY own'}", "");
     assert!(key.state.changed);
     key.eval("return redis.call('get', 'k')", "");

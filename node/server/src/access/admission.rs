@@ -1,12 +1,12 @@
 //! Decides which connections a node keeps when there are too many.
 //!
-//! A connection begins *unauthenticated*, and counts for its address. Such connections may use all sockets
-//! that users leave free, and some spare ones. So a burst from one address passes, and a full port still
-//! learns who is asking. When no socket is left, the address with the most loses its oldest.
+//! A new connection is *unauthenticated*, and counts against its source address. Unauthenticated connections
+//! may use all free sockets plus a few spare ones, so a burst from one address succeeds, and clients can
+//! still log in on a full port. When sockets run out, the address with the most connections loses its oldest.
 //!
-//! Then the connection *claims* a slot for its user. On a full port it evicts a connection of the user who
-//! has the most, until both have the same number. Unlike memory (`pool.rs`), files cannot be overdrawn, so
-//! here a fair share takes eviction. Members of the cluster need no slot.
+//! After login, the connection *claims* a slot for its user. On a full port, it evicts a connection of the
+//! user with the most connections, until both have equally many. Fairness requires eviction because the file
+//! limit, unlike a memory pool (`memory/pool.rs`), cannot be exceeded. Cluster members need no slot.
 //!
 //! This module reads no clock and closes no socket. It only signals the connection's task.
 
@@ -25,16 +25,16 @@ use super::limits::{ConnectionLimits, Port};
 
 /// An unauthenticated connection is asked to close after this time.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// It is aborted if it has not closed after this further time.
+/// A connection that is still open this long after `LOGIN_TIMEOUT` is aborted.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a busy node may pause a connection's login timer: for the handshake, and the first request.
+/// How many times a busy node may pause a login timer: once for the handshake, once for the first request.
 const TIMER_PAUSES_MAX: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
 const ADDRESS_ALLOWANCE: usize = 8;
-/// The time to authenticate that a connection has even on a full port. Without it, the connections of a burst
-/// would only evict each other.
+/// The minimum time that a connection gets to authenticate, even on a full port. Without this grace period,
+/// the connections of a burst would only evict each other.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
-/// The same for a TCP connection beyond the allowance of its address. Others wait behind it in the backlog.
+/// The grace period of TCP connections beyond `ADDRESS_ALLOWANCE`. Short, because others wait in the backlog.
 const SHORT_EVICTION_GRACE: Duration = Duration::from_millis(100);
 /// A user's new HTTP connection does not replace one that was used within this time, because its client
 /// would only reconnect.
@@ -51,12 +51,12 @@ pub(crate) struct PortFull;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ConnectionId(u64);
 
-/// How a connection's task learns that it has to end.
+/// The signals that make a connection's task close the connection.
 #[derive(Clone, Debug)]
 pub(super) struct CloseSignals {
     /// Asks for an orderly close.
     pub(super) closing: CancellationToken,
-    /// Demands the socket at once. Also cancels `closing`.
+    /// Requires the socket to be dropped immediately. Also cancels `closing`.
     pub(super) aborted: CancellationToken,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct CloseSignals {
 enum QuotaAccount {
     Address,
     User(Arc<str>),
-    /// The connection is a member's, or has been aborted.
+    /// The connection belongs to a cluster member, or has been aborted.
     Exempt,
 }
 
@@ -74,9 +74,9 @@ struct AdmittedConnection {
     port: Port,
     network: IpAddr,
     account: QuotaAccount,
-    /// The number of requests and answers in progress.
+    /// The number of requests and responses in progress.
     busy_count: usize,
-    /// When it began to count for its address, or was last used by its user.
+    /// When the login timer started or, after login, when the connection was last used.
     since: Instant,
     timer_pauses: u8,
     /// Since when the login timer is paused.
@@ -92,7 +92,7 @@ struct EvictionRank {
     id: ConnectionId,
 }
 
-/// Connections by their address, or by their user.
+/// Connections grouped by source address or by user, each group in eviction order.
 #[derive(Debug)]
 struct Accounts<K> {
     ranks: BTreeMap<K, BTreeSet<EvictionRank>>,
@@ -107,14 +107,14 @@ struct PortAccounts {
     users: Accounts<Arc<str>>,
 }
 
-/// The connections of all ports, by their accounts.
+/// Admission control for the connections of all ports.
 #[derive(Debug)]
 pub(super) struct Admission {
     limits: ConnectionLimits,
     last_id: u64,
     admitted: FxHashMap<ConnectionId, AdmittedConnection>,
     ports: [PortAccounts; 3],
-    /// True while the process has nearly reached its `memory`.
+    /// True while the process is close to the limit of the `memory` setting.
     pub(super) is_short_of_memory: bool,
 }
 
@@ -145,7 +145,7 @@ impl Admission {
         present >= ADMITTED_MIN && self.is_short_of_memory
     }
 
-    /// The user whose slot a connection has.
+    /// Returns the user against whose quota the connection counts.
     pub(super) fn user(&self, id: ConnectionId) -> Option<&Arc<str>> {
         match &self.admitted[&id].account {
             QuotaAccount::User(name) => Some(name),
@@ -173,7 +173,7 @@ impl Admission {
         full_ports.is_empty()
     }
 
-    /// True if a QUIC handshake may begin, if need be in place of another.
+    /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
     pub(super) fn make_room_for_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
         let full_ports = self.ports_out_of_sockets(Port::Quic);
         let Some((count, oldest)) = self.largest_account(full_ports, |port| &port.addresses) else {
@@ -192,7 +192,7 @@ impl Admission {
         replaces
     }
 
-    /// The ports of which one must close a connection before `port` accepts another.
+    /// Returns the ports that compete with `port` for sockets, or an empty slice if a socket is free.
     fn ports_out_of_sockets(&self, port: Port) -> &'static [Port] {
         let spare = self.limits.unauthenticated_extra(port);
         let sockets = self.port(Port::Http).open_count + self.port(Port::Redis).open_count;
@@ -207,7 +207,7 @@ impl Admission {
         }
     }
 
-    /// The ports of which one must give up a slot before a user gets one on `port`.
+    /// Returns the ports that compete with `port` for user slots, or an empty slice if a slot is free.
     fn ports_out_of_slots(&self, port: Port) -> &'static [Port] {
         let users = &self.port(port).users;
         let sockets = self.authenticated_count(Port::Http) + self.authenticated_count(Port::Redis);
@@ -222,7 +222,8 @@ impl Admission {
         }
     }
 
-    /// Of the account with the most connections on one of `ports`: their number, and the first to evict.
+    /// Finds the account with the most connections on `ports`. Returns its count and its next eviction
+    /// victim.
     fn largest_account<K: Ord>(
         &self,
         ports: &[Port],
@@ -269,7 +270,8 @@ impl Admission {
         }
     }
 
-    /// Gives a connection a slot of `user`. One that has a slot of another user keeps that slot.
+    /// Counts a connection against the quota of `user`. If it already has another user's slot, it reuses
+    /// that.
     pub(super) fn claim_user_slot(
         &mut self,
         id: ConnectionId,
@@ -329,7 +331,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Takes a connection's slot away. If it is slow to close, it is aborted like any unauthenticated one.
+    /// Makes a connection unauthenticated again, so that the login timeout aborts it if it is slow to close.
     pub(super) fn release_user_slot(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
             admitted.account = QuotaAccount::Address;
@@ -337,12 +339,12 @@ impl Admission {
         });
     }
 
-    /// Takes a member's connection out of all limits.
+    /// Exempts the connection of a cluster member from all limits.
     pub(super) fn exempt_from_limits(&mut self, id: ConnectionId) {
         self.update(id, |admitted| admitted.account = QuotaAccount::Exempt);
     }
 
-    /// Adds `change` to the requests and answers in progress on a connection.
+    /// Adds `change` to the requests and responses in progress on a connection.
     pub(super) fn adjust_busy_count(&mut self, id: ConnectionId, change: isize, now: Instant) {
         self.update(id, |admitted| {
             admitted.busy_count = admitted.busy_count.saturating_add_signed(change);
@@ -386,7 +388,7 @@ impl Admission {
             else {
                 continue;
             };
-            // After a pause of the process, a connection first gets to read the request that it has received.
+            // Never abort in the first pass: after a process stall, a login may still be waiting to be read.
             if signals.closing.is_cancelled() && rank.since + LOGIN_TIMEOUT + CLOSE_TIMEOUT <= now {
                 signals.aborted.cancel();
             }
@@ -484,7 +486,7 @@ impl<K: Ord> Accounts<K> {
         self.idle -= usize::from(!rank.is_busy);
     }
 
-    /// For each account: the number of its connections, and the first to evict.
+    /// Returns each account's connection count and next eviction victim.
     fn eviction_candidates(&self) -> impl Iterator<Item = (usize, EvictionRank)> {
         self.ranks
             .values()
@@ -492,7 +494,8 @@ impl<K: Ord> Accounts<K> {
     }
 }
 
-/// Returns what counts as one address. A host with IPv6 can choose among all addresses of its /64.
+/// Returns the address used for quotas. For IPv6 this is the /64 prefix, within which a host can choose
+/// freely.
 const fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
@@ -518,7 +521,7 @@ mod tests {
         )
     }
 
-    /// Opens connections of a user until one is refused.
+    /// Opens connections of a user until one is rejected.
     fn fill_port(
         all: &mut Admission,
         port: Port,

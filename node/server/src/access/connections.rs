@@ -1,9 +1,9 @@
-//! The registry of all connections to this node: where each comes from, whose it is, and a way to close it.
+//! The registry of all connections to this node, with the address, user and close signals of each.
 //!
-//! `admission.rs` decides which of them stay when there are too many.
+//! `admission.rs` decides which connections to evict when there are too many.
 //!
-//! The registry only asks a connection to close. The connection's task does that in the way of its protocol,
-//! and then drops its [`ConnectionHandle`].
+//! The registry only signals a connection to close. The connection's task then closes it as its protocol
+//! requires, and drops its [`ConnectionHandle`].
 
 use std::{
     net::SocketAddr,
@@ -24,7 +24,7 @@ use super::{
     user::{AuthMethod, BadCredential, User},
 };
 
-/// How often a port without sockets looks for a connection whose grace has ended.
+/// How often a port that is out of sockets tries to evict a connection whose grace period has ended.
 const EVICT_EVERY: Duration = Duration::from_millis(10);
 
 /// All open connections.
@@ -48,7 +48,7 @@ struct ConnectionEntry {
     address: SocketAddr,
     /// On the HTTP port: the user of the latest request.
     user: Option<Arc<User>>,
-    /// Cancelled when the credential of `user` is no longer valid. A new one replaces it then.
+    /// Cancelled, and replaced by a fresh token, when the credential of `user` becomes invalid.
     access_ended: CancellationToken,
     closing: CancellationToken,
 }
@@ -58,13 +58,13 @@ struct ConnectionEntry {
 pub(crate) struct ConnectionHandle {
     registry: Arc<Connections>,
     id: ConnectionId,
-    /// Cancelled when the connection must give up its socket at once. That also cancels `closing`.
+    /// Cancelled when the socket must be dropped immediately. That also cancels `closing`.
     pub(crate) aborted: CancellationToken,
-    /// Cancelled when the connection is to close.
+    /// Cancelled when the connection should close gracefully.
     pub(crate) closing: CancellationToken,
 }
 
-/// Marks a connection on which a request or an answer is in progress.
+/// Marks a connection on which a request or a response is in progress.
 #[derive(Debug)]
 pub(crate) struct BusyGuard(Arc<ConnectionHandle>);
 
@@ -84,7 +84,7 @@ impl Connections {
         self.table.lock().expect("a panic ends the process")
     }
 
-    /// The number of connections that count against the limit of a port: those of users.
+    /// The number of authenticated connections on a port. Only these count against the port's limit.
     pub(crate) fn authenticated_count(&self, port: Port) -> usize {
         self.table().admission.authenticated_count(port)
     }
@@ -115,9 +115,9 @@ impl Connections {
             .collect()
     }
 
-    /// Ends the access of the users that `check` refuses, and returns them. Their connections close, except
-    /// on the HTTP port: a proxy sends the requests of many users over one, so that only loses its user.
-    /// Also closes the connections that have not authenticated in time.
+    /// Logs out the users that `check` rejects, and returns them. Their connections close, except on the HTTP
+    /// port, where a proxy may send the requests of many users over one connection. Also closes the
+    /// connections that have not authenticated in time.
     pub(crate) fn evict_invalid_users(
         &self,
         check: impl Fn(&User) -> Result<(), BadCredential>,
@@ -126,7 +126,7 @@ impl Connections {
         let mut ended = Vec::new();
         let ConnectionTable { entries, admission } = &mut *self.table();
         admission.expire_unauthenticated(now);
-        // Thousands of connections share one token, which is checked once.
+        // Cache the results, because thousands of connections may share one token.
         let mut results = FxHashMap::default();
         let mut rejection = |user: &Arc<User>| {
             results
@@ -148,19 +148,19 @@ impl Connections {
         ended
     }
 
-    /// True if there is no memory for more idle HTTP connections, or more waiters, than these `present` ones.
-    /// The two are judged apart, so that waiters cannot keep out the write that would wake them.
+    /// True if memory is too short to add to the `present` number of idle HTTP connections, or of waiters.
+    /// The two are counted separately, so that waiters cannot block the write that would wake them.
     pub(crate) fn lacks_memory(&self, present: usize) -> bool {
         self.table().admission.lacks_memory(present)
     }
 
-    /// Records whether the process has nearly reached its `memory`.
+    /// Records whether the process is close to the limit of the `memory` setting.
     pub(crate) fn set_short_of_memory(&self, is_short: bool) {
         self.table().admission.is_short_of_memory = is_short;
     }
 
-    /// Waits until a port has a socket with which to serve or refuse one more connection. Meanwhile new
-    /// clients wait in the listener's backlog. Cancel-safe; for one task on each port.
+    /// Waits until `port` has a free socket for one more connection. Meanwhile, new clients wait in the
+    /// listener's backlog. Cancel-safe. Only one task per port may call this.
     pub(crate) async fn wait_for_socket(&self, port: Port) {
         loop {
             let ended = self.connection_ended.notified();
@@ -175,14 +175,14 @@ impl Connections {
         }
     }
 
-    /// True if a QUIC handshake from this address may begin, if need be in place of another.
+    /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
     pub(crate) fn make_room_for_handshake(&self, address: SocketAddr) -> bool {
         self.table()
             .admission
             .make_room_for_handshake(address.ip(), Instant::now())
     }
 
-    /// Registers a new connection, for which the caller has made room.
+    /// Registers a new connection. Call `wait_for_socket` or `make_room_for_handshake` first.
     pub(crate) fn admit(
         self: &Arc<Self>,
         port: Port,
@@ -212,8 +212,8 @@ impl ConnectionHandle {
         self.registry.table()
     }
 
-    /// Records who uses the connection, in place of an earlier user. Returns [`Self::access_ended`]. Fails if
-    /// the user has its share of a full port, but never for a member.
+    /// Sets or replaces the connection's user, and returns the [`Self::access_ended`] token. Fails if the
+    /// port is full and the user already has a fair share of it. Never fails for a cluster member.
     pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.table();
         if user.auth_method == AuthMethod::NodeCertificate {
@@ -231,7 +231,7 @@ impl ConnectionHandle {
         Ok(entry.access_ended.clone())
     }
 
-    /// Awaits `delay`, a delay that the node imposes. It does not count towards the time to authenticate.
+    /// Awaits `delay` with the login timer paused, because the node and not the client causes the delay.
     pub(crate) async fn pause_login_timer<T>(&self, delay: impl Future<Output = T>) -> T {
         self.table()
             .admission
@@ -295,7 +295,7 @@ impl Drop for ConnectionHandle {
 
 #[cfg(test)]
 impl Connections {
-    /// Returns the registry of a node with the least memory, and this many files.
+    /// Returns a registry for the minimum memory budget and a limit of `files` open files.
     pub(crate) fn with_file_limit(files: usize) -> Arc<Self> {
         let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
         Self::new(ConnectionLimits::new(budget, files))

@@ -1,12 +1,12 @@
 //! Derives the limits of connections from the memory and from the limit of open files.
 //!
-//! The store's files are set aside first, because it cannot go on if it fails to open one.
+//! The store's file descriptors are reserved first, because the store fails if it cannot open a file.
 
 use crate::memory::budget::MemoryBudget;
 
-/// The files for journals, compactions, listeners, certificates and `/proc`.
+/// File descriptors reserved for journals, compactions, listeners, certificates and `/proc`.
 const RESERVED_FILES: usize = 128;
-/// The most unauthenticated connections on a port that users have filled.
+/// The maximum number of unauthenticated connections on a port whose user slots are all taken.
 const SPARE_SOCKETS_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
@@ -14,12 +14,12 @@ const SPARE_SOCKETS_MAX: usize = 512;
 pub(crate) enum Port {
     Http,
     Redis,
-    /// Clients and peers. All share one socket, so they need no files.
+    /// Native clients and peers. They share one UDP socket, so they need no file descriptors.
     Quic,
 }
 
 impl Port {
-    /// The ports that share the open files.
+    /// The ports that compete for file descriptors.
     pub(super) const TCP: &[Self] = &[Self::Http, Self::Redis];
 
     pub(super) const fn as_slice(self) -> &'static [Self] {
@@ -35,16 +35,16 @@ impl Port {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionLimits {
     budget: MemoryBudget,
-    /// The most tables that the store keeps open.
+    /// The maximum number of tables that the store keeps open.
     pub(crate) store_files: usize,
-    /// The most connections of HTTP and Redis together.
+    /// The maximum number of connections of HTTP and Redis together.
     pub(super) sockets: usize,
-    /// The further sockets of each of these two ports, for connections that have no user.
+    /// Extra sockets for unauthenticated connections, on each of the HTTP and Redis ports.
     spare_sockets: usize,
 }
 
 impl ConnectionLimits {
-    /// Divides the `files` that the process may open.
+    /// Divides the process's limit of open `files` between the store and the sockets.
     pub(crate) fn new(budget: MemoryBudget, files: usize) -> Self {
         let store_files = budget.store_options().open_files_max.min(files / 2);
         let left = files.saturating_sub(store_files + RESERVED_FILES);
@@ -57,7 +57,7 @@ impl ConnectionLimits {
         }
     }
 
-    /// The most connections on a port. HTTP and Redis each leave an eighth of the sockets to the other.
+    /// The connection limit of a port. HTTP and Redis each leave an eighth of the sockets to the other.
     pub(crate) fn max_for_port(self, port: Port) -> usize {
         let sockets = self.sockets - self.sockets / 8;
         match port {
@@ -75,7 +75,7 @@ impl ConnectionLimits {
         }
     }
 
-    /// The most HTTP requests that wait or stream. They leave some connections to the writes that wake them.
+    /// The limit on HTTP long polls and streams. It leaves some connections for the writes that wake them.
     pub(crate) fn http_waiters_max(self) -> usize {
         self.max_for_port(Port::Http) - self.max_for_port(Port::Http) / 16
     }

@@ -1,15 +1,15 @@
 //! Bearer tokens for HTTP and Redis: their format, and the keys that sign and check them.
 //!
-//! The CA signs a token with Ed25519. Nodes have only the public key, so no file of a node makes one.
-//! After its prefix, a token is base64 of these fields, with numbers in little-endian order:
+//! The CA signs tokens with Ed25519. Nodes have only the public key, so their files cannot be used to issue
+//! one. After its prefix, a token is the base64 encoding of these fields, with little-endian numbers:
 //!
 //! | role | scoped | random id | expiry | name | signature | tag |
 //! |---|---|---|---|---|---|---|
 //! | 1 byte | 1 | 8 | 8 | up to 64 | 64 | 8 |
 //!
-//! Checking a signature is slow. So a node caches the tokens that it has checked, and looks at the tag
-//! first. That is a hash keyed with the public key, which clients do not know. It proves nothing, but
-//! keeps them from loading a node with forged signatures.
+//! Verifying a signature is slow, so a node caches verified tokens, and checks the tag first. The tag is a
+//! hash keyed with the public key, which clients do not know. It does not authenticate the token, but
+//! prevents clients from overloading a node with forged signatures.
 
 use std::{
     io,
@@ -35,29 +35,29 @@ use crate::{
 pub const PREFIX: &str = "quorate1.";
 const SIGNATURE_BYTES: usize = 64;
 const TOKEN_CHARS_MAX: usize = 256;
-/// The most tokens that a node remembers as checked.
+/// The capacity of the cache of verified tokens.
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
-/// The expiry of a token that has none.
+/// The encoded expiry of a token that never expires.
 const NO_EXPIRY: u64 = u64::MAX;
 
-/// What a new token says about its holder.
+/// The identity and permissions to encode in a new token.
 #[derive(Clone, Copy, Debug)]
 pub struct Claims<'a> {
     /// The user's name.
     pub name: &'a str,
-    /// The most that the user may do.
+    /// The role, which is the upper bound on the user's permissions.
     pub role: Role,
-    /// True if the user may do only what is granted to its name.
+    /// True if the user is further restricted to the grants for `name`.
     pub scoped: bool,
-    /// The end of the token, in Unix seconds.
+    /// The expiry time in Unix seconds; `None` if the token never expires.
     pub expires: Option<u64>,
 }
 
 /// A new token.
 pub struct Token {
-    /// What its holder sends. This is a secret.
+    /// The secret that clients send to authenticate.
     pub text: String,
-    /// What logs and revocations call it.
+    /// The token's id in logs and revocations.
     pub id: CredentialId,
 }
 
@@ -98,7 +98,7 @@ impl SigningKey {
         public
     }
 
-    /// Makes a token with a new id. Fails if the system has no randomness.
+    /// Issues a token with a random id. Fails if the system's random number generator does.
     pub fn sign(&self, claims: &Claims<'_>) -> io::Result<Token> {
         let id: [u8; 8] = random().map_err(io::Error::other)?;
         let mut bytes = vec![claims.role as u8, u8::from(claims.scoped)];
@@ -119,22 +119,22 @@ fn encode(key: &[u8; 32], signed: &[u8]) -> String {
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
 }
 
-/// The tag is one integer, so that comparing it takes constant time.
+/// Computes a token's tag. It is a single integer, so that comparing it takes constant time.
 fn compute_mac(key: &[u8; 32], signed: &[u8]) -> u64 {
     let hash = blake3::keyed_hash(key, signed);
     u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
-/// Checks the signatures of tokens. It knows nothing of expiry and revocation.
+/// Verifies the signatures of tokens. Does not check expiry or revocation.
 pub struct TokenVerifier {
-    /// There are two while the signing key is being replaced.
+    /// The trusted public keys. There are two during a rotation of the signing key.
     keys: Vec<[u8; 32]>,
-    /// By the hash of the token, so that the time of a lookup tells nothing about the tokens of others.
+    /// Verified tokens, keyed by their hash so that lookup timing reveals nothing about other tokens.
     cache: Mutex<LruCache<[u8; 32], Arc<User>>>,
 }
 
 impl TokenVerifier {
-    /// Accepts the tokens of these public keys.
+    /// Creates a verifier that trusts these Ed25519 public keys.
     pub fn new(keys: Vec<[u8; 32]>) -> Self {
         Self {
             keys,

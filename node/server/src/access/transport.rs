@@ -4,24 +4,24 @@ use std::net::IpAddr;
 
 use tokio::net::TcpStream;
 
-/// Why a request on an [exposed](Transport::UntrustedPlaintext) connection is rejected.
+/// The error message for a token on a [`Transport::UntrustedPlaintext`] connection.
 pub(crate) const TLS_REQUIRED_MESSAGE: &str =
     "this node accepts tokens without TLS only from loopback";
-/// What to do about [`TLS_REQUIRED_MESSAGE`].
+/// The advice that accompanies [`TLS_REQUIRED_MESSAGE`].
 pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
      proxy or a service mesh protects the traffic, set plaintext = true in node.toml";
 
-/// How the bytes of a connection travel.
+/// Whether a connection is protected against eavesdropping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Tls,
     /// Without TLS, over loopback or a network that the operator trusts.
     TrustedPlaintext,
-    /// Without TLS, where others may listen. Only what needs no token is served.
+    /// Without TLS, over an untrusted network. Only requests that need no token are served.
     UntrustedPlaintext,
 }
 
-/// From where a node takes tokens without TLS: the setting `plaintext`.
+/// From which addresses a node accepts tokens without TLS (the `plaintext` setting).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlaintextPolicy {
     FromLoopback,
@@ -39,7 +39,7 @@ impl From<bool> for PlaintextPolicy {
 }
 
 impl PlaintextPolicy {
-    /// Judges a connection that does not use TLS.
+    /// Decides whether to trust a connection that does not use TLS.
     pub(crate) fn classify_connection(self, stream: &TcpStream) -> Transport {
         if stream.peer_addr().is_ok_and(|peer| self.allows(peer.ip())) {
             Transport::TrustedPlaintext

@@ -1,4 +1,4 @@
-//! A user whose token or certificate is authentic, and the reasons why it may still be refused.
+//! Authenticated users, and the reasons for rejecting a token or certificate.
 
 use std::fmt;
 
@@ -8,19 +8,19 @@ use quorate_core::message::{Principal, Role};
 use quorate_wire::CredentialId;
 use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 
-/// Who has authenticated, with what, and until when.
+/// An authenticated user, with the kind and expiry time of its credential.
 #[derive(Debug)]
 pub struct User {
     pub(crate) principal: Principal,
     pub(crate) auth_method: AuthMethod,
-    /// The end of the credential, in Unix seconds.
+    /// When the credential expires, in Unix seconds.
     pub(crate) expires: Option<u64>,
 }
 
-/// What a user has authenticated with.
+/// The kind of credential that a user presented.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AuthMethod {
-    /// A bearer token, which this public key has verified.
+    /// A bearer token, verified with the public key `signer`.
     Token {
         signer: [u8; 32],
     },
@@ -28,7 +28,7 @@ pub(crate) enum AuthMethod {
     NodeCertificate,
 }
 
-/// Why a credential is refused. Reveals no more than its holder may know.
+/// Why a credential is rejected. Reveals no more than its holder may know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BadCredential {
     /// The token is malformed, forged, or signed with a key that this node does not trust.
@@ -41,7 +41,7 @@ pub(crate) enum BadCredential {
 }
 
 impl User {
-    /// Returns the other side of a QUIC connection, whose certificate the handshake has verified.
+    /// Reads the user from the peer certificate of a QUIC connection, which the handshake has verified.
     pub(crate) fn from_connection(connection: &Connection) -> Result<Self, TlsError> {
         let chain = connection.peer_identity().ok_or(TlsError::Nobody)?;
         let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>();
@@ -53,7 +53,7 @@ impl User {
             CertificateRole::Read => (Role::Read, AuthMethod::ClientCertificate),
             CertificateRole::Write => (Role::Write, AuthMethod::ClientCertificate),
             CertificateRole::Admin => (Role::Admin, AuthMethod::ClientCertificate),
-            // A node's role is never used: the handshake refuses it for the protocol of clients.
+            // This role is never used: the handshake rejects node certificates for the client protocol.
             CertificateRole::Node => (Role::Read, AuthMethod::NodeCertificate),
         };
         Ok(Self {

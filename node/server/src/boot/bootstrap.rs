@@ -1,11 +1,10 @@
-//! Decides which cluster a node belongs to, and finds out with which ring it was founded.
+//! Determines which cluster a node belongs to, and that cluster's initial ring.
 //!
-//! The data directory has precedence. If it is empty, there are three possibilities: the
-//! configuration lists the founders, the operator lets the node found a cluster alone, or another
-//! member answers.
+//! The data directory takes precedence. If it is empty, the ring comes from the initial members listed in the
+//! configuration, from this node alone (`--bootstrap`), or from another member's join response.
 //!
-//! A node that was a member before (see module `membership_file`) gets the ring from another member, and never
-//! founds a second cluster.
+//! A node that was a member before (see `membership_file`) gets the ring from another member, and never
+//! bootstraps a second cluster.
 
 use bytes::Bytes;
 use quorate_core::{
@@ -35,12 +34,12 @@ const META_SITE_KEY: &[u8] = b"site";
 pub(super) struct Bootstrap {
     pub(super) initial_ring: Ring,
     pub(super) cluster_name: String,
-    /// True if the name and the founding ring are already on disk.
+    /// True if the name and the initial ring are already on disk.
     pub(super) is_stored: bool,
 }
 
 impl Bootstrap {
-    /// Returns the writes that store the name and the founding ring; none if they are stored already.
+    /// Returns the writes that store the name and the initial ring; none if they are stored already.
     pub(super) fn pending_writes(&self) -> Vec<Write> {
         if self.is_stored {
             return Vec::new();
@@ -60,7 +59,7 @@ fn meta_write(key: &'static [u8], value: Bytes) -> Write {
     }
 }
 
-/// Refuses a data directory of another site: its records may be forbidden in `site`. Returns the write that
+/// Rejects a data directory of another site: its records may be forbidden in `site`. Returns the write that
 /// binds a new directory to `site`.
 pub(super) fn bind_site(
     config: &NodeConfig,
@@ -92,8 +91,8 @@ pub(super) fn check_stored_version(
     Ok(())
 }
 
-/// Finds the cluster's name and founding ring. If they come from another member, they are made durable
-/// at once. `welcome` is a member's response, if the node has one already.
+/// Determines the cluster's name and initial ring. If they come from another member, they are persisted
+/// immediately. `welcome` is a member's join response, if the node already has one.
 pub(super) fn discover_cluster(
     config: &NodeConfig,
     engine: &mut DiskEngine,
@@ -109,13 +108,13 @@ pub(super) fn discover_cluster(
     if let Some(welcome) = welcome.filter(|_| stored.is_none()) {
         return adopt_join_response(config, engine, welcome);
     }
-    // A founder that is told to join never founds a cluster.
+    // An initial member that has `join` addresses never bootstraps a cluster.
     if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
         return from_configured_members(config, engine, cluster);
     }
     if let Some(ring) = stored {
         if ring.seed() != ring_seed(cluster) {
-            // Only warn here: `identity::for_startup` refuses this data directory later, before anything is
+            // Only warn here: `identity::for_startup` rejects this data directory later, before anything is
             // written.
             tracing::warn!("the data directory belongs to another cluster");
         }
@@ -127,7 +126,7 @@ pub(super) fn discover_cluster(
             is_stored: true,
         });
     }
-    tracing::info!(cluster = config.cluster.name, "founding a cluster");
+    tracing::info!(cluster = config.cluster.name, "bootstrapping a cluster");
     Ok(Bootstrap {
         initial_ring: build_initial_ring(config, cluster)?,
         cluster_name: config.cluster.name.clone(),
@@ -135,7 +134,7 @@ pub(super) fn discover_cluster(
     })
 }
 
-/// Gets the ring from a member, for a node that has none on disk. Returns `None` if the node is a founder.
+/// Fetches the ring for a node that has none on disk. Returns `None` if the node should bootstrap a cluster.
 fn join_unless_bootstrapping(
     config: &NodeConfig,
     joiner: &Joiner,
@@ -281,7 +280,7 @@ fn stored_ring(config: &NodeConfig, engine: &DiskEngine) -> Result<Option<Ring>,
     ring.map_err(|error| ServeError::store(&config.data_dir, &error))
 }
 
-/// Builds the founding ring from `members` in the configuration. A stored ring must have the same founders.
+/// Builds the initial ring from the `members` setting. Fails if a stored ring has different initial members.
 fn from_configured_members(
     config: &NodeConfig,
     engine: &DiskEngine,
@@ -293,14 +292,14 @@ fn from_configured_members(
         cluster_name: config.cluster.name.clone(),
         is_stored: stored,
     };
-    // A stored cluster configuration means that the ring has changed since its founding. The file's
-    // `members` then lists only the founders, so it is not compared with the ring.
+    // A stored cluster configuration means that the ring has changed since bootstrap. The `members` setting
+    // lists only the initial members, so it is then not compared with the ring.
     let changed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
         return Ok(bootstrap(initial_ring, changed));
     };
     if ring.seed() != initial_ring.seed() {
-        // The data directory belongs to another cluster, and `identity::for_startup` will refuse it.
+        // The data directory belongs to another cluster, and `identity::for_startup` will reject it.
         return Ok(bootstrap(initial_ring, true));
     }
     let mut differences = Vec::new();

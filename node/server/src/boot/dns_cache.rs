@@ -1,7 +1,7 @@
 //! Keeps the IP addresses of the peers' host names in the data directory, so that a node can restart while
 //! DNS is down.
 //!
-//! The file is only a cache, and may be deleted. Each line holds a `HOST:DEFAULT_PORT` and one of its addresses.
+//! The file is only a cache, and may be deleted. Each line holds a `HOST:PORT` and one of its addresses.
 
 use std::{
     fmt::Write as _,

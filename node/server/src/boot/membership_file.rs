@@ -1,8 +1,7 @@
 //! The file beside a node's configuration that records its cluster and the addresses of its members.
 //!
-//! The data directory of a node may be lost, or its volume not mounted, perhaps on all machines at
-//! once. This file tells such a node whom to ask for the ring, and that it must never found a second
-//! cluster.
+//! A data directory may be lost, or its volume not mounted, possibly on all machines simultaneously. The node
+//! then fetches the ring from the members in this file, instead of bootstrapping a second cluster.
 
 use std::{fs, path::PathBuf};
 
@@ -38,7 +37,7 @@ impl MembershipFile {
         self.text.is_some()
     }
 
-    /// Deletes the file, which allows this node to found a new cluster.
+    /// Deletes the file, which allows this node to bootstrap a new cluster.
     pub(super) fn delete(&mut self) -> Result<(), ServeError> {
         if let (Some(path), Some(_)) = (&self.path, self.text.take()) {
             fs::remove_file(path).map_err(|error| ServeError::io(path, error))?;
@@ -65,8 +64,8 @@ impl MembershipFile {
         };
         let text = format!(
             "# Node {} is a member of cluster {:032x}. If its data directory is empty, it gets the\n\
-             # ring from the members below, and founds no second cluster. If the data of all members\n\
-             # is lost for good, remove this file on one of them to found a new cluster.\n{}\n",
+             # ring from the members below, and creates no second cluster. If the data of all members\n\
+             # is permanently lost, remove this file on one of them to create a new cluster.\n{}\n",
             self.node,
             self.cluster,
             others.join("\n"),

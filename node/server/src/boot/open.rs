@@ -1,7 +1,7 @@
 //! Builds a node from its configuration and its data directory.
 //!
 //! Locks and opens the data directory, determines the node's identity, and makes it durable before the
-//! node sends anything. A data directory of another cluster or with other members is refused and left
+//! node sends anything. A data directory of another cluster or with other members is rejected and left
 //! unchanged. If the store has lost data, this module logs that once, and `identity::for_startup` decides
 //! which identity the node gets.
 
@@ -77,9 +77,9 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
 
 /// Builds the node from its configuration and data directory, without starting its network tasks.
 ///
-/// Calls `store_opened` as soon as the store is open. Until then a panic means damaged files, and the store
-/// catches it. From then on the store's threads run, also while the node waits to join.
-/// For `before_wait`, see [`store::open`].
+/// Calls `store_opened` as soon as the store is open. Until then, a panic indicates corrupt files, and the
+/// store catches it. Afterwards the store's threads are running, even while the node waits to join. For
+/// `before_wait`, see [`store::open`].
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
@@ -205,7 +205,7 @@ fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usiz
     }
 }
 
-/// The addresses of members that can tell this node about the cluster.
+/// Returns the configured addresses of other members, through which this node can join.
 fn seed_addresses(config: &NodeConfig) -> Vec<String> {
     let initial_members = config.members.iter();
     let others = initial_members.filter(|member| member.name != config.name);
@@ -276,7 +276,7 @@ fn known_members(
 /// Selects the timing of gossip: faster if all members are on this machine, they are few, and no delay is
 /// simulated.
 fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
-    /// More nodes compete for the CPU, and would suspect each other.
+    /// With more nodes, competition for the CPU would cause false suspicions under the fast timing.
     const LOCAL_MEMBERS_MAX: usize = 16;
     let loopback = |address: &str| {
         let parsed = address.parse::<SocketAddr>();

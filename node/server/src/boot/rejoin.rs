@@ -1,5 +1,5 @@
-//! Keeps an evicted node from starting, and returns one that has founded a second cluster to the original
-//! one.
+//! Prevents an evicted node from restarting, and moves a node that has bootstrapped a second cluster back
+//! into the original cluster.
 //!
 //! The running node writes the reason to a file in its data directory, and stops. Once a [`ClusterClaim`] is
 //! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
@@ -38,13 +38,13 @@ use crate::{
 const CLAIM_FILE: &str = "second-cluster.toml";
 /// Holds the [`BootstrapInfo`].
 const BOOTSTRAP_FILE: &str = "founding.toml";
-/// Holds the reason why this directory was refused as a clone. Without it, a supervisor would restart the
-/// clone until the original happens to be down.
+/// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
+/// restarting the clone until the original happens to be down.
 const CLONE_FILE: &str = "refused-clone";
 const BATCH_ITEMS: usize = 1_024;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Stores what the next start must know of an eviction, and returns the error with which this process ends.
+/// Persists the reason for an eviction for the next start, and returns the error to exit with.
 pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeError {
     match eviction {
         EvictionReason::DuplicateNode(reason) => {
@@ -62,7 +62,7 @@ pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeErro
     }
 }
 
-/// Fails if the data directory was once refused as a clone.
+/// Fails if the data directory was once rejected as a clone.
 pub(super) fn reject_clone(dir: &Path) -> Result<(), ServeError> {
     let file = dir.join(CLONE_FILE);
     read_if_exists(&file)?.map_or(Ok(()), |reason| {
@@ -70,7 +70,7 @@ pub(super) fn reject_clone(dir: &Path) -> Result<(), ServeError> {
     })
 }
 
-/// Returns the directory's [`BootstrapInfo`]. If it is founding a cluster now, `at_ms` is the time, and is stored.
+/// Reads the directory's [`BootstrapInfo`]. `at_ms` is set if the node is bootstrapping now, and is stored.
 pub(super) fn bootstrap_info(dir: &Path, at_ms: Option<u64>) -> Result<BootstrapInfo, ServeError> {
     let file = dir.join(BOOTSTRAP_FILE);
     if at_ms.is_some() {
@@ -85,8 +85,8 @@ pub(super) fn bootstrap_info(dir: &Path, at_ms: Option<u64>) -> Result<Bootstrap
     Ok(read_toml(&file)?.unwrap_or_default())
 }
 
-/// Acts on the claim that has stopped an earlier process, if any: keeps this cluster, rejoins the original
-/// one, or fails. Changes no data unless a member of the original cluster responds.
+/// Resolves the [`ClusterClaim`] that stopped the previous process, if any: keeps this cluster, rejoins the
+/// original one, or fails. Changes no data unless a member of the original cluster responds.
 pub(super) fn resolve_cluster_claim(
     config: &NodeConfig,
     engine: &mut DiskEngine,
@@ -124,7 +124,7 @@ pub(super) fn resolve_cluster_claim(
         })?;
         // From here on, the second cluster can no longer be kept.
         write_toml(&file, &claim)?;
-        // `Objects` comes before `Chunks`, which holds parts of its records.
+        // `Objects` is processed before `Chunks`, because moving a record needs its chunks.
         for table in Table::ALL {
             quarantine_table(dir, engine, table, now_ms)?;
         }

@@ -1,8 +1,8 @@
 //! Reloads certificates and revoked tokens at SIGHUP.
 //!
-//! Existing connections keep their certificates; new ones, in both directions, use the new
-//! certificates. If a file cannot be used, the old settings stay and the error is logged: the node must
-//! not stop because a file is just being replaced. Only new ids in `revoked_tokens` count even then.
+//! Existing connections keep their certificates; new ones, in both directions, use the new certificates. If a
+//! file is unusable, the error is logged and the old settings stay, because the file may be in the middle of
+//! being replaced. New ids in `revoked_tokens` take effect even then.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 
@@ -72,7 +72,7 @@ impl Reloader {
     }
 
     fn reload(&self) -> Result<(), ReloadError> {
-        // Revocations come first, and only a good file takes one back.
+        // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
         let text = fs::read(&self.file).unwrap_or_default();
         let mut revoked = parse_revoked_leniently(&String::from_utf8_lossy(&text));
         revoked.extend(self.host.revoked_tokens.load().iter());
@@ -98,7 +98,7 @@ impl Reloader {
     }
 }
 
-/// Parses the ids of credentials, and skips what is none.
+/// Parses credential ids, skipping malformed ones.
 pub(super) fn parse_credential_ids(
     texts: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> BTreeSet<CredentialId> {
@@ -108,7 +108,7 @@ pub(super) fn parse_credential_ids(
         .collect()
 }
 
-/// Returns `revoked_tokens` of a configuration that may have errors of any kind.
+/// Extracts `revoked_tokens` from a configuration file, tolerating any errors in the file.
 fn parse_revoked_leniently(text: &str) -> BTreeSet<CredentialId> {
     // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
     let lines = text.split_inclusive('\n');

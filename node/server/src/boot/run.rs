@@ -76,9 +76,9 @@ const HOST_STATUS_EVERY: Duration = Duration::from_secs(2);
 /// How a node stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// The node answered all requests in progress.
+    /// The node completed all requests in progress.
     Graceful,
-    /// The node stopped before it had answered all requests: after a second signal, or a timeout.
+    /// A second signal or a timeout stopped the node before it had completed all requests.
     Forced,
 }
 
@@ -95,7 +95,7 @@ impl StopHandle {
         self.gracefully.cancel();
     }
 
-    /// Makes the node stop at once.
+    /// Stops the node immediately, without finishing the requests in progress.
     pub fn now(&self) {
         self.gracefully.cancel();
         self.now.cancel();
@@ -117,8 +117,8 @@ pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeErro
     run(config, &StopHandle::default(), ProcessMode::Standalone)
 }
 
-/// Runs a node within a process that also does other things, until the caller triggers `stop`. The caller
-/// handles panics, and must not let the node go on after one.
+/// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
+/// and must not let the node continue after one.
 pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
     run(config, stop, ProcessMode::Embedded)
 }
@@ -243,7 +243,7 @@ struct Server {
     reads: mpsc::Receiver<Vec<ReadResult>>,
 }
 
-/// The tasks of the HTTP port. They end before the others, because they owe their clients answers.
+/// The tasks of the HTTP port. They stop first, while the node can still produce their pending responses.
 #[derive(Default)]
 struct HttpTasks {
     tasks: TaskTracker,
@@ -251,12 +251,12 @@ struct HttpTasks {
 }
 
 impl HttpTasks {
-    /// Makes every connection answer what it has accepted, and waits until all have closed. After
-    /// `at_once`, it waits only for a moment.
+    /// Lets every connection finish its accepted requests, and waits until all have closed. Once `at_once` is
+    /// cancelled, waits for at most `CLOSE_TIMEOUT`.
     async fn stop(&self, at_once: &CancellationToken) {
         self.stop.cancel();
         self.tasks.close();
-        // Only a client that does not read its answer takes longer.
+        // This times out only if a client does not read its response.
         let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
         if at_once.run_until_cancelled(closed).await.is_none() {
             let _ = timeout(CLOSE_TIMEOUT, self.tasks.wait()).await;
@@ -324,7 +324,7 @@ async fn run_node(
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let forced = async {
         stop.now.cancelled().await;
-        // A process that goes on needs its data directory back.
+        // An embedded node waits longer: its process continues, and needs the data directory unlocked.
         sleep(if process == ProcessMode::Standalone {
             CLOSE_TIMEOUT
         } else {
@@ -351,7 +351,7 @@ async fn run_node(
         tracing::warn!("the disk is slow or hung; stopping without closing the store");
     }
     if let Some(tracer) = &host.tracer {
-        // This blocks for a moment, but no request is left.
+        // Blocking briefly is harmless here, because all requests have ended.
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
@@ -611,9 +611,9 @@ async fn run_links(
     }
 }
 
-/// Waits until the node is told to stop, then until the requests in progress are answered.
+/// Waits for the stop signal, and then for the requests in progress to complete.
 async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
-    // Biased: a failed store stops the node at once.
+    // Biased: a failed store stops the node immediately.
     tokio::select! {
         biased;
         () = host.failed.cancelled() => return ExitReason::Forced,
@@ -637,7 +637,7 @@ async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
         while host.requests_in_flight() != 0 {
             sleep(Duration::from_millis(5)).await;
         }
-        // Give the sockets time to send the last answers.
+        // Give the sockets time to send the last responses.
         sleep(Duration::from_millis(20)).await;
     };
     tokio::select! {
@@ -689,7 +689,7 @@ fn handle_signals_early(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)>
     Ok((runtime, hangup))
 }
 
-/// The first signal stops the node gracefully, the second at once.
+/// The first signal stops the node gracefully, the second immediately.
 async fn handle_stop_signals(stop: StopHandle) {
     let (Ok(mut terminate), Ok(mut interrupt)) = (
         signal(SignalKind::terminate()),

@@ -24,14 +24,14 @@ use crate::{
     quic::join::Joiner,
 };
 
-/// The file with which an operator gives up the store. It moves away with that store, so unlike a flag or a
-/// setting, it cannot also apply to the next one.
+/// An operator creates this file to abandon a corrupt store. It is moved aside with that store, so unlike a
+/// flag or a setting, it cannot accidentally apply to the next store.
 const ABANDON_FILE: &str = "engine/ABANDON";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Calls `before_wait` if it has to wait. The returned token ends the wait.
+/// Calls `before_wait` before waiting for permission to rebuild. Cancelling its token ends the wait.
 pub(super) fn open(
     config: &NodeConfig,
     joiner: &Joiner,
@@ -55,12 +55,12 @@ pub(super) fn open(
         // The only copy of the cluster's configuration was in that store.
         membership_file.delete()?;
     }
-    // If the store has opened after all, the permission must not outlive the fault.
+    // The store may have opened after all. A leftover file must not apply to a later corruption.
     let _ = fs::remove_file(dir.join(ABANDON_FILE));
     Ok((engine, opened, welcome))
 }
 
-/// Blocks until the store may be set aside, and returns the response with the newest configuration.
+/// Blocks until the corrupt store may be replaced. Returns the join response with the newest configuration.
 fn await_rebuild_permission(
     dir: &Path,
     reason: &str,
@@ -91,10 +91,10 @@ fn await_rebuild_permission(
             return Ok(welcome);
         };
         if dir.join(ABANDON_FILE).exists() {
-            tracing::warn!(%blocker, "giving up the store, as {ABANDON_FILE} requests");
+            tracing::warn!(%blocker, "abandoning the store, as {ABANDON_FILE} requests");
             return Ok(welcome);
         }
-        // The membership file may be missing or outdated.
+        // Add the members named in the response, because the membership file may be missing or outdated.
         let in_ring = config.iter().flat_map(|config| config.ring.members());
         let in_ring = in_ring.map(|member| (&member.name, &member.address));
         let records = welcome.and_then(|welcome| records_from_bytes(&welcome.members));
@@ -138,7 +138,7 @@ fn unopenable_store_message(
             .to_owned()
     } else {
         format!(
-            "{blocker}. It rebuilds automatically once that is resolved. To give up the store now, as if \
+            "{blocker}. It rebuilds automatically once that is resolved. To abandon the store now, as if \
              its disk were lost"
         )
     };

@@ -1,4 +1,4 @@
-//! What the user is told about the way in which this binary was compiled.
+//! Messages about the build profile and Cargo features of this binary.
 
 /// The warning that a debug build prints when it starts a node. `None` in a release build.
 pub const UNOPTIMISED_WARNING: Option<&str> = if cfg!(debug_assertions) {

@@ -96,9 +96,9 @@ pub enum ServeError {
     SiteMismatch {
         /// The data directory.
         dir: PathBuf,
-        /// The site that the data directory names.
+        /// The site stored in the data directory.
         stored: String,
-        /// The site that the configuration names.
+        /// The site in the configuration file.
         configured: String,
     },
     /// The store has failed.
@@ -113,7 +113,7 @@ pub enum ServeError {
         /// The error.
         reason: String,
     },
-    /// The store has found corruption that it cannot repair. The next start checks that finding.
+    /// The store has detected corruption that it cannot repair. The next start verifies the corruption.
     #[error(
         "the store in {} is corrupt: {reason}. No corrupt data was served. At its next start, the node \
          recovers without an operator if it has other replicas",
@@ -154,10 +154,10 @@ pub enum ServeError {
         remedy: &'static str,
         /// The file that records that the node is a member.
         record: PathBuf,
-        /// For each member that was asked: its refusal, or why it could not be reached.
+        /// For each member that was asked: its rejection, or why it could not be reached.
         problems: Vec<String>,
     },
-    /// A member still reaches another process that runs as this node.
+    /// Another process is running as this node, and is still reachable from a member.
     #[error(
         "{reason}, so this data directory is a clone and will not be served. To move the node, stop \
          the other process, then delete {}. To add a node, give it its own name, certificate and an \
@@ -170,10 +170,10 @@ pub enum ServeError {
         /// The file that keeps this node from starting.
         file: PathBuf,
     },
-    /// The node has founded a second cluster, and rejoins the original one at its next start.
-    #[error("this node has founded a second cluster: start it again to rejoin the original one")]
+    /// The node has bootstrapped a second cluster, and rejoins the original one at its next start.
+    #[error("this node has created a second cluster: start it again to rejoin the original one")]
     MustRejoin,
-    /// The described node claims that this node has founded a second cluster, and an operator must decide.
+    /// Another node claims that this one has bootstrapped a second cluster, and an operator must decide.
     #[error(
         "{0} claims that this node belongs to an earlier cluster, so this node has stopped serving; \
          its data is unchanged. To quarantine that data and rejoin, start it with --join HOST:PORT, \
@@ -183,7 +183,7 @@ pub enum ServeError {
     /// No member admitted this node.
     #[error("cannot join the cluster: {}", problems.join("; "))]
     JoinFailed {
-        /// For each member that was asked to admit this node: its refusal, or why it could not be reached.
+        /// For each member that was asked to admit this node: its rejection, or why it could not be reached.
         problems: Vec<String>,
     },
     /// The node cannot listen on an address.
@@ -224,7 +224,7 @@ impl ServeError {
         Self::Store { dir, reason }
     }
 
-    /// Tells corruption from other failures of the store. Reads the data directory.
+    /// Converts a `Store` error to `CorruptStore` if the data directory is marked as corrupt.
     pub(crate) fn detect_corruption(self) -> Self {
         if let Self::Store { dir, reason } = &self
             && DiskEngine::is_marked_corrupt(dir)

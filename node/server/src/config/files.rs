@@ -56,7 +56,7 @@ pub fn read_config(path: &Path) -> Result<NodeConfig, ConfigFileError> {
     parsed.map(|config| NodeConfig { file, ..config })
 }
 
-/// Loads the certificate, and checks that it belongs to this node.
+/// Reads the certificate and key, and checks that they belong to this node.
 pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
     let credentials = Credentials::load(&config.tls.ca, &config.tls.cert, &config.tls.key)?;
     let identity = credentials.identity();
@@ -71,7 +71,7 @@ pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, Serve
     Ok(credentials)
 }
 
-/// The certificates that the node shows to clients which have none themselves.
+/// The server certificates of the HTTPS and Redis ports, whose clients need no certificate.
 pub(crate) struct PublicTls {
     pub(crate) redis: TlsAcceptor,
     pub(crate) http: TlsAcceptor,
@@ -79,7 +79,7 @@ pub(crate) struct PublicTls {
     pub(crate) http_certificate: PublicCertificate,
 }
 
-/// The certificate that one front end shows.
+/// The server certificate of one front end.
 pub(crate) struct PublicCertificate {
     pub(crate) der: CertificateDer<'static>,
     /// The setting that names the certificate; `None` if it is the node's own.
@@ -101,7 +101,7 @@ impl PublicTls {
     }
 }
 
-/// Loads the certificate that `setting` names, or else the node's own.
+/// Reads the certificate configured by `setting`, or the node's own certificate if `other` is `None`.
 fn read_tls_acceptor(
     config: &NodeConfig,
     setting: &'static str,
@@ -121,7 +121,7 @@ fn read_tls_acceptor(
 
 /// The content of `cluster.key` or `token.key`.
 pub(crate) struct KeyFile {
-    /// The first line.
+    /// The secret on the file's first line.
     pub(crate) secret: [u8; KEY_BYTES],
     /// The other lines of `cluster.key`: the public keys that check tokens.
     pub(crate) token_keys: Vec<[u8; KEY_BYTES]>,
@@ -164,12 +164,12 @@ fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
 }
 
 /// Returns the keys of the QUIC endpoint. They stay the same across restarts, so that peers and clients
-/// accept the stateless resets of a restarted node, and notice the restart at once.
+/// accept the stateless resets of a restarted node, and notice the restart immediately.
 pub(crate) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
     let io = |source| ServeError::io(path, source);
     match fs::read(path) {
         Ok(bytes) => {
-            // Kubernetes opens all files of a volume to the pod's group when it mounts the volume.
+            // Kubernetes makes all files of a volume group-accessible when it mounts the volume.
             if fs::metadata(path).map_err(io)?.mode() & 0o777 == 0o660 {
                 fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(io)?;
             }

@@ -1,16 +1,16 @@
-//! The settings that trade the guarantees of Redis against what a cluster can do.
+//! Settings that relax guarantees of Redis which are costly or impossible in a cluster.
 
 use serde::{Deserialize, Serialize};
 
-/// What `MULTI` does with several keys.
+/// How to handle a `MULTI` transaction that spans several keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RedisMulti {
-    /// Refuses the transaction. The default, because the application may rely on atomicity.
+    /// Rejects the transaction. The default, because the application may rely on atomicity.
     #[default]
     #[serde(rename = "refuse")]
     Reject,
-    /// Runs the commands in order. Others may see a part of them, and a failure may leave a part.
+    /// Runs the commands in order, without atomicity or isolation: a failure may leave only some applied.
     InOrder,
 }
 
@@ -18,10 +18,10 @@ pub enum RedisMulti {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RedisPipeline {
-    /// They take effect in order, as in Redis. Each waits for the one before.
+    /// Writes take effect in order, as in Redis. Each waits for the previous one.
     #[default]
     InOrder,
-    /// They run at the same time. Only the commands on one key keep their order.
+    /// Writes run concurrently. Only commands on the same key keep their order.
     Parallel,
 }
 

@@ -16,7 +16,7 @@ pub struct SizeSetting(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeSetting(pub Duration);
 
-/// Reads a text that ends in a unit. `units` are shown as examples if it has none.
+/// Deserializes a string and rejects bare numbers. The error suggests `units`.
 fn deserialize_with_unit<'de, D: Deserializer<'de>>(
     from: D,
     units: [&str; 2],

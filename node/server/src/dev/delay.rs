@@ -1,7 +1,7 @@
 //! Delays the packets between the sites of `quorate dev`, without root.
 //!
-//! A file lists the addresses of each site, in the format of [`PartitionSides`](crate::dev::partition::PartitionSides). Each node
-//! holds back the packets that it sends to another site. Clients are in no site, and see no delay.
+//! A file lists the addresses of each site, in the format of [`super::partition::PartitionSides`]. Each node
+//! delays the packets that it sends to another site. Clients are in no site, and see no delay.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -20,7 +20,7 @@ use tokio::{
 use super::partition::NetworkPartition;
 use crate::config::NodeConfig;
 
-/// The most sends that are held back. Further ones are lost, as in a router whose queue is full.
+/// The capacity of the delay queue. Further packets are dropped, as in a router whose queue is full.
 const DELAYED_PACKETS_MAX: usize = 8_192;
 
 /// Wraps the node's UDP socket if `dev_delay` is configured. Needs a runtime.
@@ -52,7 +52,7 @@ pub(crate) fn wrap_socket(
     })
 }
 
-/// A send that waits for its time.
+/// A packet in the delay queue.
 #[derive(Debug)]
 struct DelayedPacket {
     due: Instant,
@@ -69,7 +69,7 @@ async fn send_when_due(mut queue: mpsc::Receiver<DelayedPacket>, socket: Arc<dyn
         if Instant::now() < send.due {
             sleep_until(send.due).await;
         }
-        // QUIC repeats what the socket refuses, like any lost packet.
+        // Ignore a send error: QUIC retransmits the data as for any lost packet.
         let _ = socket.try_send(&Transmit {
             destination: send.destination,
             ecn: send.ecn,

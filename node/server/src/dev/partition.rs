@@ -1,11 +1,11 @@
 //! Simulates network partitions between the nodes of `quorate dev`, without root.
 //!
-//! `quorate dev cut` writes the [`PartitionSides`] into a file. Each node drops the packets that it would send to a
-//! node on another side, so they vanish in both directions, and QUIC and the protocols above it see what
-//! they see in a real network partition. Clients are on no side, and reach every node.
+//! `quorate dev cut` writes the [`PartitionSides`] to a file. Each node drops its packets to nodes on other
+//! sides, so QUIC and the protocols above it behave as in a real network partition. Clients are on no side,
+//! and can reach every node.
 //!
 //! No request or message can start a network partition. Only a node with `dev_cut_file` in its configuration
-//! reads the file, and that setting is refused unless the node listens on loopback.
+//! reads the file, and that setting is rejected unless the node listens on loopback.
 
 use std::{
     fmt, fs,

@@ -1,5 +1,5 @@
-//! Finds the evidence of corruption in a data directory. It outlasts restarts and rebuilds, until an operator
-//! deletes it.
+//! Finds the files that past corruption has left in a data directory. They survive restarts and rebuilds
+//! until an operator deletes them.
 
 use std::{
     fs, io,
@@ -46,7 +46,7 @@ impl CorruptionEvidence {
             evidence.bytes += total_bytes(&entry);
             evidence.names.push(name);
         }
-        // Whole stores come first.
+        // Reverse order lists whole stores first, as `health_condition` expects.
         evidence.names.sort_by(|a, b| b.cmp(a));
         evidence
     }

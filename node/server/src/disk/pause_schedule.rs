@@ -1,7 +1,7 @@
 //! Decides when a node may pause its store to reclaim space.
 //!
-//! A quorum survives the pause of one replica, but not that of two. So the members take turns, by the
-//! cluster's time. That needs no messages, and a member that is down holds up no other.
+//! A quorum tolerates one paused replica, but not two. Members therefore take turns based on the cluster
+//! time. This needs no messages, and a member that is down delays no other.
 
 use quorate_ring::{NodeId, Ring};
 
@@ -9,7 +9,7 @@ use quorate_ring::{NodeId, Ring};
 const TURN_MS: u64 = 20_000;
 /// A pause may begin only in the first milliseconds of a turn, so that it ends within the turn.
 const START_WINDOW_MS: u64 = 5_000;
-/// In a site with more members, they share turns, or each would wait too long for its own.
+/// The maximum number of turns per cycle. In larger sites, members share turns to keep the wait short.
 const TURNS_MAX: usize = 6;
 
 /// True if the node `me` may begin a pause at `time_ms`, in Unix milliseconds.

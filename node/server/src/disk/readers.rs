@@ -1,16 +1,14 @@
 //! Threads that read the store for the node, so that the node never waits for the disk.
 //!
-//! Clients' reads have one pool of threads. Scans and the reads of background work have a smaller one,
-//! so they cannot take the clients' threads. Both queues are unbounded: the node limits how many keys
-//! it loads at once.
+//! Client reads have one thread pool. Scans and background reads have a smaller one, so they cannot starve
+//! clients. Both queues are unbounded, because the node limits its concurrent reads.
 //!
-//! Most reads take microseconds, because the operating system has their block. Waking a thread for each
-//! would cost more than the read. So one thread works through the queue while reads are fast, and each
-//! read gets a thread of its own while they are slow. The results of fast reads go to the node in groups, so
-//! that the keys of a batch stay together.
+//! Most reads hit the page cache and take microseconds, which is less than waking a thread. So one thread
+//! drains the queue while reads are fast, and each read gets its own thread while they are slow. The results
+//! of fast reads go to the node in groups, so that the keys of a batch stay together.
 //!
-//! The size of a record is known only when it has been read. So a pool expects records as large as the
-//! largest recent one, and runs only as many reads at once as fit into the memory for reads.
+//! A record's size is unknown until it has been read. A pool therefore assumes the size of the largest recent
+//! record, and runs only as many concurrent reads as fit into the memory budget for reads.
 
 use std::{
     collections::VecDeque,
@@ -41,19 +39,19 @@ const BLOCKED_READ_TIME: Duration = Duration::from_micros(500);
 const LATENCY_SAMPLES: u32 = 32;
 /// The maximum number of groups of results that may wait for the node.
 const QUEUED_GROUPS_MAX: usize = 64;
-/// The most results in a group.
+/// The maximum number of results in a group.
 const GROUP_RESULTS_MAX: usize = 128;
 /// A read holds its record twice: in the store's block, and as the result.
 const READ_COPIES: usize = 2;
 /// A scan holds one record of each file that it merges.
 const SCAN_COPIES: usize = 16;
-/// The expected size of a record falls by this fraction with each smaller one.
+/// The estimated record size decays by `1 / SIZE_DECAY` with each smaller record.
 const SIZE_DECAY: usize = 32;
 
-/// A finished read or scan. Its records count as memory until the node takes them.
+/// A finished read or scan, with the lease that accounts for its memory until the node consumes it.
 pub(crate) type ReadResult = (Completion, ByteLease);
 
-/// Carries out one read or scan, and blocks until the disk has answered.
+/// Executes one read or scan, blocking on the disk.
 type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
 
 /// The threads that carry out the node's reads and scans. They complete in any order.
@@ -124,7 +122,7 @@ struct ReaderPool {
 
 struct PoolState {
     queue: VecDeque<Command>,
-    /// The results that wait for the rest of their group.
+    /// Results that are buffered until their group is complete.
     finished: Vec<ReadResult>,
     threads: usize,
     /// The number of reader threads that are working, or have been woken to work.
@@ -175,8 +173,8 @@ impl ReaderPool {
         self.state.lock().expect("a panic ends the process")
     }
 
-    /// Returns how many threads may read now. One always may, unless the node has results to take, after
-    /// which it calls `submit` again.
+    /// Returns how many threads may read now within the memory budget. Zero only while unconsumed results
+    /// fill the budget; the node calls `submit` again after consuming them.
     fn threads_allowed(&self, state: &PoolState) -> usize {
         let free_bytes = self.memory.max().saturating_sub(self.memory.used());
         let each = (self.record_copies * state.largest_record).max(1);
@@ -186,7 +184,7 @@ impl ReaderPool {
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
         let mut state = self.state();
         state.queue.extend(commands);
-        // A group does not wait for a read that hangs.
+        // Deliver the buffered results if the current read is blocked.
         if !state.finished.is_empty()
             && state.last_read_start.elapsed() > BLOCKED_READ_TIME
             && let Ok(permit) = self.results.try_reserve()
@@ -274,7 +272,7 @@ impl ReaderPool {
     }
 }
 
-/// Returns how many reads a completion counts as, at least one. Many keys must not make the disk seem slow.
+/// Returns the number of keys read (at least one), so that a multi-key read does not make the disk seem slow.
 fn point_reads(completion: &Completion) -> u32 {
     if let Completion::ReadMany { values, .. } = completion {
         u32::try_from(values.len()).unwrap_or(u32::MAX).max(1)
@@ -316,7 +314,7 @@ mod tests {
 
     use super::*;
 
-    /// In these tests, a read whose id (ticket) is at least this number simulates a hanging disk.
+    /// In these tests, a read with at least this I/O request id simulates a hanging disk.
     const HANGING_ID: u64 = 1_000;
 
     const POOL_BYTES: usize = 6_000;

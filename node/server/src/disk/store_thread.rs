@@ -62,7 +62,7 @@ pub(crate) fn start(
         .name("store".to_owned())
         .spawn(move || {
             let mut worker = CommitWorker::new(engine, durability);
-            // Ignore a send error: nobody receives the results only while the process is shutting down.
+            // Ignore a send error: the receiver is dropped only during shutdown.
             quorate_store::run(&mut worker, &received, |group| {
                 let _ = done.blocking_send(group);
             })
@@ -138,8 +138,7 @@ impl StoreHandle {
     }
 }
 
-/// A wrapper of the storage engine that measures the duration of its disk syncs, and shows them to the
-/// watchdog.
+/// Wraps the storage engine to measure the latency of disk syncs, and to run commits under the watchdog.
 #[derive(Debug)]
 struct TimedEngine {
     engine: DiskEngine,

@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A read or a commit that takes longer than this hangs.
+/// A read or commit that takes longer than this is considered hung.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Knows when each running call of the store has begun. There is at most one for each thread.
+/// Tracks the start times of the store calls in progress, at most one per thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     call_starts: Mutex<Vec<Instant>>,
@@ -31,7 +31,7 @@ impl Watchdog {
         result
     }
 
-    /// True while a call hangs.
+    /// True while any call has been running for longer than [`HANG_TIMEOUT`].
     pub(crate) fn has_hanging_call(&self) -> bool {
         self.call_starts()
             .iter()

@@ -1,9 +1,9 @@
-//! Passes many inputs to the node at once, and packs the messages that they cause.
+//! Passes inputs to the node in batches, and packs the resulting messages into frames.
 //!
-//! A *batch* is the inputs that the node handles while it holds its lock once. Their messages to one peer
-//! share a frame, which becomes a batch there. Their writes go to the store together, and share a sync.
+//! A *batch* consists of the inputs handled during one acquisition of the node's lock. Their messages to one
+//! peer share a frame, which the peer handles as a batch too. Their writes share a disk sync.
 //!
-//! The core sees each key by itself. So a key in a batch has the same rules, limits and outcome as any other.
+//! The core handles each key separately, so batching does not affect a key's rules, limits or outcome.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +48,7 @@ impl Host {
         }
     }
 
-    /// Sends the messages and answers of one batch.
+    /// Sends the messages and responses of one batch.
     pub(super) fn send_all(&self, outgoing: Vec<Outgoing>, now: Instant) {
         let mut packers = BTreeMap::new();
         for outgoing in outgoing {
@@ -88,7 +88,7 @@ impl Host {
         from: &Principal,
     ) {
         self.drive_in_batches(requests, |inner, now, (frame, request)| {
-            // A request that waits for a change must not keep the memory of the others for that long.
+            // A long poll must not pin the memory leases of the whole batch while it waits.
             let batch = if let Request::Wait(_) | Request::Feed(_) = request {
                 Arc::new(ClientBatch {
                     send_queue: batch.send_queue.clone(),

@@ -1,4 +1,4 @@
-//! Reads the state of the node for its metrics, when they are asked for.
+//! Samples the node's state for the gauges at each metrics scrape.
 
 use quorate_gossip::{Instant, MemberState};
 use quorate_ring::NodeId;

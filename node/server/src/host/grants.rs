@@ -17,7 +17,8 @@ impl Host {
         self.access.load()
     }
 
-    /// Publishes the node's table if it is new, and ends the waits that it no longer allows.
+    /// Publishes the access table if it has changed, and fails the waiting requests that it no longer
+    /// permits.
     pub(super) fn refresh_access_table(&self, inner: &mut HostState, now: Moment) {
         let access = inner.node.view().access();
         if Arc::ptr_eq(&self.access_table(), access) {

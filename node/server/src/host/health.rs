@@ -34,7 +34,7 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
-/// The most data for fjall. Its pauses grow quadratically with the number of its files.
+/// The recommended size limit of a fjall store. Its pauses grow quadratically with the number of files.
 const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 
 /// The task that keeps the node's conditions up to date.

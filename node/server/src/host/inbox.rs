@@ -1,8 +1,8 @@
 //! The inbox, through which the requests of all HTTP and Redis connections enter the node.
 //!
-//! One task empties the inbox after the other ready tasks have run. Concurrent requests thus form a batch,
-//! while a lone request waits neither for a timer nor for company. The inbox needs no limit of its own,
-//! because the front ends limit their connections and their requests in progress.
+//! One task drains the inbox after the other ready tasks have run. Concurrent requests thus form a batch,
+//! while a single request is not delayed. The inbox is unbounded, because the front ends limit their
+//! connections and their requests in progress.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +26,7 @@ pub(super) struct Inbox {
 pub(super) struct InboxQueue {
     pub(super) submissions: Vec<Submission>,
     /// True once the node is stopping. Requests then bypass the queue, so that a connection which is about to
-    /// close reports a refusal instead of an unknown outcome.
+    /// close reports a rejection instead of an unknown outcome.
     pub(super) is_closed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Exchanges [load reports](crate::observe::metrics::load) with the peers, past the node's state machine.
+//! Exchanges [load reports](crate::observe::metrics::load) with peers, bypassing the node's state machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,8 +10,9 @@ use super::Host;
 use crate::{net::link::Link, os::clock::until_tick};
 
 impl Host {
-    /// Reports each second when it has ended, to this node, its neighbours and the watchers. A second
-    /// without requests is not reported, because peers infer it from silence. A watcher reports to all.
+    /// Reports each second's load to this node, its neighbours and the watchers (nodes with an open
+    /// dashboard). Idle seconds are skipped, as peers assume zero load by default. A watcher always reports
+    /// to all peers.
     pub(crate) async fn report_load(&self) {
         loop {
             sleep(until_tick(self.report_time_ms(), Duration::from_secs(1))).await;
@@ -42,7 +43,7 @@ impl Host {
         }
     }
 
-    /// Returns each peer that this node reaches, with its link, and whether it is a neighbour.
+    /// Returns each reachable peer with its link, and whether it is a neighbour.
     fn reachable_links(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
         let links = self.peer_links().into_iter();
         let inner = self.inner();
@@ -72,7 +73,7 @@ impl Host {
         }
     }
 
-    /// The clock of load reports in Unix milliseconds: the cluster's, or this node's while that is unknown.
+    /// The time for load reports in Unix milliseconds: the cluster time if known, else the local wall clock.
     pub(crate) fn report_time_ms(&self) -> u64 {
         self.cluster_time_ms()
             .unwrap_or_else(|| self.clock.now().wall_ms)

@@ -1,7 +1,8 @@
-//! The host's part in joining: requests to join, their answers, and which nodes are peers.
+//! Passes join requests and responses to the node, and determines which nodes are peers.
 //!
-//! A node is *barred* while it may only ask to join: before an operator has staged it, or after its removal.
-//! This node has a link (an outgoing connection) to every other one, and accepts peers only if it has one.
+//! A node is *unadmitted* before an operator has staged it and after its removal, and may then only request
+//! to join. This node has a link (an outgoing connection) to each admitted node, and accepts only those as
+//! peers.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ impl Host {
         self.inner().links.get(&node).cloned()
     }
 
-    /// Handles the request of a node that wants to join. `unopenable` is its message if its store is corrupt.
+    /// Handles a join request. `unopenable` is the sender's error message if its store is corrupt.
     pub(crate) fn on_join_request(
         &self,
         member: &Member,
@@ -34,7 +35,7 @@ impl Host {
         })
     }
 
-    /// Passes the node the answer of `from` to a repeated request to join.
+    /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_reply(&self, from: NodeId, welcome: &JoinResponse) {
         self.drive_node(|inner, now| inner.node.handle_join_response(now, from, welcome));
     }
@@ -64,7 +65,7 @@ impl Host {
         member.is_none() && !inner.node.view().has_left()
     }
 
-    /// True while this node may only ask to join.
+    /// True while this node is not yet staged or has been removed, and so may only send join requests.
     pub(crate) fn is_unadmitted(&self) -> bool {
         self.inner()
             .node
@@ -84,7 +85,7 @@ impl Host {
         self.inner().node.view().config().removed.contains(&node)
     }
 
-    /// Waits until `node` is no peer any more. A new address does not end the wait.
+    /// Waits until `node` is no longer a peer. A change of its address does not end the wait.
     pub(crate) async fn until_removed(&self, node: NodeId) {
         while let Some(link) = self.link_to(node) {
             link.until_replaced().await;

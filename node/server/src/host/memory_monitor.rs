@@ -1,7 +1,7 @@
 //! Watches the resident memory of the process, and intervenes when it nears the budget.
 //!
-//! The shares of the budget cover what the node counts. They do not cover freed memory that the allocator
-//! keeps for seconds, nor the blocks of large values that the store's compactions read.
+//! The budget covers only the memory that the node accounts for. That excludes freed memory, which the
+//! allocator retains for seconds, and the blocks of large values that compactions read.
 
 use std::{
     io,
@@ -14,30 +14,30 @@ use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
 use crate::{access::Connections, memory::pool::BytePool, os::process::resident_memory};
 
-/// The fastest growth of the process that the pauses between two checks allow for, in bytes a millisecond.
+/// The assumed maximum growth rate of the process, which determines the pause between two checks.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The pause while the pools are blocked already. Thousands of idle connections can make that last.
+/// The minimum pause while the pools are blocked, which can last long with thousands of idle connections.
 const PAUSE_WHILE_BLOCKED: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A process grows only while it computes. So while it is small, a pause also lasts until the process has
-/// used this part of it as CPU time. That delays no check of a busy node, and lets an idle one sleep.
+/// While memory use is low, a pause also lasts until the process has used `pause / PAUSE_CPU_DIVISOR` of CPU
+/// time. A process cannot grow without running, so this lets an idle node sleep, and delays no busy one.
 const PAUSE_CPU_DIVISOR: u32 = 16;
-/// Shorter pauses ignore the CPU time, because the kernel may look at it only every 10 ms.
+/// Shorter pauses ignore the CPU time, because the kernel's CPU timers may have a resolution of 10 ms.
 const CPU_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// How long the allocator returns freed memory at once, after the process was last found large.
+/// How long the allocator keeps returning freed memory immediately after memory use was last high.
 const EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
-/// What remains of a pool when memory is critical. It suffices for the requests with small values.
+/// The bytes left available in each pool when memory is critical; enough for requests with small values.
 const SPARE_BYTES: usize = 1 << 20;
-/// With less of the budget left, the process takes no further huge pages. Those that are partly used waste
+/// Transparent huge pages are disabled when less of the budget is free, because partly used huge pages waste
 /// tens of MiB.
 const HUGE_PAGES_FREE_MIN: usize = 256 << 20;
 
 /// Starts a thread that runs until the process ends.
 ///
-/// When the process is large, the allocator returns freed memory to the system at once, which costs page
-/// faults. If it still grows, the `pools` admit only one large request or read at a time. At last, the
-/// numbers of idle HTTP `connections` and of their waiters stop growing.
+/// The thread reacts to growing memory use in three stages. First, the allocator returns freed memory to the
+/// system immediately, which costs page faults. Next, the `pools` admit only one large request or read at a
+/// time. Finally, the numbers of idle HTTP `connections` and of waiters are capped.
 pub(crate) fn spawn_memory_monitor(
     budget: usize,
     pools: [Arc<BytePool>; 3],
@@ -45,7 +45,7 @@ pub(crate) fn spawn_memory_monitor(
 ) -> io::Result<()> {
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
-    // The delay in milliseconds, and the smallest piece in KiB. Usually only whole huge pages are returned.
+    // The purge delay in milliseconds, and the minimum size in KiB (by default, a whole huge page).
     let eager_purge = [
         (mi_option_purge_delay, 0),
         (mi_option_arena_purge_min_size, 64),
@@ -63,7 +63,7 @@ pub(crate) fn spawn_memory_monitor(
             // Reading fails while the process has no file descriptor left, and without `/proc`.
             let bytes = resident_memory().unwrap_or(0);
             if budget.saturating_sub(bytes) < HUGE_PAGES_FREE_MIN {
-                // A system that refuses this has no such pages.
+                // Ignore an error: the system then has no transparent huge pages.
                 #[cfg(target_os = "linux")]
                 let _ = nix::sys::prctl::set_thp_disable(true);
             }
@@ -108,7 +108,7 @@ pub(crate) fn spawn_memory_monitor(
     thread.spawn(watch).map(drop)
 }
 
-/// Sleeps until all threads together have computed for `time`. May return early, which costs only a check.
+/// Sleeps until the process has used `time` of CPU time. An early return only causes an extra check.
 #[cfg(target_os = "linux")]
 fn sleep_for_cpu_time(time: Duration) {
     use nix::time::{ClockId, ClockNanosleepFlags, clock_nanosleep};

@@ -1,4 +1,4 @@
-//! Gives operation ids to the writes of HTTP and Redis clients that bring none.
+//! Assigns operation ids to HTTP and Redis writes that arrive without one.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -12,14 +12,14 @@ use crate::os::random::random;
 #[derive(Clone, Default)]
 pub(super) struct OpIdPool(Arc<Mutex<WriterPool>>);
 
-/// The id of a write in progress. If the node has made it, dropping this retires its writer.
+/// The id of a write in progress. Dropping a node-assigned id discards its writer id instead of reusing it.
 pub(super) struct PendingOpId {
     pub(super) id: u128,
     pool: Option<OpIdPool>,
 }
 
 impl OpIdPool {
-    /// Completes a write's `op_id` and `retry`. Returns `None` for other requests.
+    /// Fills in a write's `op_id` and `retry` fields. Returns `None` for other requests.
     pub(super) fn assign_op_id(
         &self,
         request: &mut Request,
@@ -31,7 +31,7 @@ impl OpIdPool {
         let time_ms = time_ms().unwrap_or(0);
         if let Ok(named) = write.op_id[..].try_into() {
             let id = u128::from_be_bytes(named);
-            // A library marks its retries. Any other id may have been sent before.
+            // Client libraries flag their retries. Any other id must be treated as a possible retry.
             write.retry = write.resent || date_in_id(id, time_ms).is_none();
             return Some(PendingOpId { id, pool: None });
         }
@@ -45,7 +45,7 @@ impl OpIdPool {
 }
 
 impl PendingOpId {
-    /// Returns the writer id to the pool, if the answer shows that it is safe to reuse.
+    /// Returns the writer id to the pool, if the response shows that it is safe to reuse.
     pub(super) fn release_writer_id(self, response: &Response) {
         if let Some(OpIdPool(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,6 +1,6 @@
-//! Divides the node's requests and waiters among users, on all ports together.
+//! Per-user quotas for requests and waiters, across all ports.
 //!
-//! The core has one limit for each, whoever asks. These quotas keep a single user from reaching it.
+//! The core limits only the totals. These quotas prevent a single user from exhausting those limits.
 
 use quorate_core::{
     effect::api::{Moment, RequestId},
@@ -19,7 +19,7 @@ use crate::{
     observe::{audit::AuditEntry, metrics::Op},
 };
 
-/// A permit for each request that has no answer yet.
+/// Limits pending requests and waiters. Each holds a permit until its response.
 pub(super) struct RequestQuotas {
     request_permits: Permits,
     waiter_permits: Permits,
@@ -45,7 +45,7 @@ impl RequestQuotas {
 }
 
 impl HostState {
-    /// Passes a request to the node, and remembers who gets the answer. The metrics count it as `op`.
+    /// Passes a request to the node, and records the response's recipient. `op` is its label in metrics.
     pub(super) fn start_request(
         &mut self,
         now: Moment,

@@ -1,6 +1,6 @@
-//! Carries broadcasts between the Redis interfaces of the nodes, past the node's state machine.
+//! Relays broadcasts between the nodes' Redis front ends, bypassing the state machine.
 //!
-//! A broadcast goes once to each peer that this node can connect to. Nothing is confirmed or repeated.
+//! A broadcast is sent once to each reachable peer, without acknowledgement or retry.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -14,15 +14,14 @@ use quorate_ring::NodeId;
 use super::Host;
 use crate::net::link::Link;
 
-/// How long a publisher waits for a peer that takes messages more slowly than it sends them.
+/// How long a publisher waits for space in the send queue of a slow peer.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
 pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
 
 impl Host {
-    /// Passes the broadcasts of peers to `receive` from now on. It must not wait. Only the first call
-    /// counts.
+    /// Registers `receive` for broadcasts from peers. It must not block. Later calls are ignored.
     pub(crate) fn set_broadcast_handler(
         &self,
         receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
@@ -30,8 +29,7 @@ impl Host {
         self.broadcast_handler.get_or_init(|| Box::new(receive));
     }
 
-    /// Hands a broadcast to the Redis interface, and a load report to the history. Returns any other
-    /// message.
+    /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
     pub(super) fn intercept_message(&self, from: NodeId, message: Message) -> Option<Message> {
         if let Message::Load(report) = &message {
             self.record_load(from, report);
@@ -54,8 +52,8 @@ impl Host {
         }
     }
 
-    /// Sends a published message to all peers, behind the earlier ones. A slow peer slows the publisher
-    /// down. A peer that is out of reach, or makes no room in time, misses messages until it has caught up.
+    /// Sends a pub/sub message to all peers, in order. A slow peer applies backpressure to the publisher. A
+    /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
     pub(crate) async fn publish(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.peer_links() {

@@ -1,7 +1,7 @@
-//! The table of the requests that have no answer yet, and who gets each answer.
+//! The table of pending requests and the recipients of their responses.
 //!
-//! It is used under the node's lock. So it has an index for each question that a single client can raise: a
-//! cancellation or a closed connection costs the same, however many requests others have open.
+//! The table is used under the node's lock, so every lookup that a client can trigger is indexed. Cancelling
+//! a request or closing a connection never scans the requests of other clients.
 
 use std::{collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, ptr, sync::Arc};
 
@@ -21,9 +21,9 @@ use crate::{
     },
 };
 
-/// A request that has no answer yet.
+/// A request that has no response yet.
 pub(super) struct OpenRequest {
-    /// Its part of the user's quota, or the limit that has refused it.
+    /// The permit from the user's quota, or the limit that caused the request's rejection.
     pub(super) permit: Result<Permit, Limit>,
     pub(super) recipient: Recipient,
     pub(super) op: Op,
@@ -50,19 +50,19 @@ impl OpenRequest {
     }
 }
 
-/// The receiver of an answer.
+/// The receiver of a response.
 pub(super) enum Recipient {
     SendQueue {
         batch: Arc<ClientBatch>,
         frame: u64,
     },
     Task(oneshot::Sender<Response>),
-    /// The request was cancelled, so nobody gets the answer.
+    /// The request was cancelled, so its response is discarded.
     Cancelled,
 }
 
-/// Names a frame of a QUIC client. Connection and stream are addresses in memory, which stay unique because
-/// an open request keeps its send queue alive.
+/// Identifies a frame of a QUIC client. `connection` and `stream` are memory addresses, which stay unique
+/// because an open request keeps its send queue alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientFrame {
     connection: usize,
@@ -81,13 +81,13 @@ impl ClientFrame {
     }
 }
 
-/// The open requests of all ports, by the id under which the node knows them.
+/// The pending requests of all ports, by request id.
 #[derive(Default)]
 pub(super) struct OpenRequests {
     by_id: FxHashMap<u64, OpenRequest>,
     /// The requests of QUIC clients, until they are cancelled. A client may use a frame's id twice.
     by_frame: BTreeSet<(ClientFrame, u64)>,
-    /// The revocations that may lock out their own sender, by that sender.
+    /// Revocation requests that may revoke the sender's own credential, by sender address.
     own_revocations: BTreeSet<(SocketAddr, u64)>,
 }
 
@@ -111,12 +111,12 @@ impl OpenRequests {
         Some(request)
     }
 
-    /// Visits all requests. Only a change of the cluster's configuration may cost that much.
+    /// Iterates over all requests. This is expensive, so use it only when the cluster configuration changes.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&u64, &OpenRequest)> {
         self.by_id.iter()
     }
 
-    /// True if `sender` waits for the answer to a revocation that may be its own.
+    /// True if `sender` has a pending request that may revoke its own credential.
     pub(super) fn has_own_revocation(&self, sender: SocketAddr) -> bool {
         self.own_revocations
             .range((sender, 0)..=(sender, u64::MAX))
@@ -124,7 +124,7 @@ impl OpenRequests {
             .is_some()
     }
 
-    /// Lets the answer to a request go to nobody. Returns `None` if the request is not open.
+    /// Marks a request so that its response is discarded. Returns `None` if the request is not open.
     pub(super) fn cancel(&mut self, id: u64) -> Option<RequestId> {
         let mut request = self.remove(id)?;
         request.recipient = Recipient::Cancelled;

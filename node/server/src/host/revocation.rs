@@ -1,4 +1,4 @@
-//! Decides whether an authentic credential is still valid, and ends what is open for those that are not.
+//! Checks credentials for expiry and revocation, and ends the connections and requests of invalid ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,9 +16,9 @@ use crate::{
     observe::audit,
 };
 
-/// The time between two sweeps. It leaves most of the promised two seconds to a busy node.
+/// The time between sweeps. Short enough that even a busy node applies a revocation within two seconds.
 const SWEEP_EVERY: Duration = Duration::from_millis(500);
-/// The most credentials that a node reports as in use.
+/// The maximum number of credentials that a node reports as in use.
 const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 
 impl Host {
@@ -33,7 +33,7 @@ impl Host {
         self.tokens.load().user(token.trim())
     }
 
-    /// Writes a refusal to the audit log. Names the token's user also if it is revoked or has expired.
+    /// Writes a rejection to the audit log. Names the token's user even if the token is revoked or expired.
     pub(crate) fn audit_rejection(&self, token: &str, action: &str, why: &str) {
         let owner = self.token_user(token);
         audit::log_rejection(owner.as_ref().map(|user| &user.principal), action, why);
@@ -56,7 +56,7 @@ impl Host {
             AuthMethod::Token { .. } | AuthMethod::ClientCertificate => {
                 access.is_revoked(&user.principal)
             }
-            // A revoked user may have the name of a node.
+            // Check only the certificate's id, because a revoked user may have the same name as a node.
             AuthMethod::NodeCertificate => access.rules().revoked_credentials.contains(id),
         };
         if is_revoked || self.revoked_tokens.load().contains(id) {
@@ -71,7 +71,7 @@ impl Host {
             || self.revoked_tokens.load().contains(id)
     }
 
-    /// Replaces the credentials that this node refuses besides those that the cluster has revoked.
+    /// Replaces this node's local revocation list, which applies in addition to the cluster's.
     pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
         let new = Arc::new(ids);
         let old = self.revoked_tokens.swap(new.clone());
@@ -85,12 +85,12 @@ impl Host {
         }
     }
 
-    /// Ends the access of all whose credentials are no longer valid. Never returns.
+    /// Periodically logs out the users whose credentials are no longer valid. Never returns.
     pub(crate) async fn run_credential_sweep(self: Arc<Self>) {
         loop {
             self.clock.tick(SWEEP_EVERY).await;
             audit::report_suppressed();
-            // A line for each of thousands of connections would overflow the log's queue.
+            // Aggregate by credential and IP address: one line per connection could overflow the log's queue.
             let mut entries = BTreeMap::new();
             for (user, address, why) in self
                 .connections
@@ -115,7 +115,7 @@ impl Host {
         }
     }
 
-    /// True if the admin at `address` waits for the answer to a revocation that may be its own.
+    /// True if the admin at `address` has a pending request that may revoke its own credential.
     pub(crate) fn awaits_own_revocation(&self, address: SocketAddr) -> bool {
         self.inner().open_requests.has_own_revocation(address)
     }

@@ -1,4 +1,4 @@
-//! Checks the open request of a user with grants again: when the grants change, and when it is answered.
+//! Rechecks the permissions of a scoped user's pending request when grants change, and before responding.
 
 use quorate_core::{
     cluster::access::{AccessTable, Resource, Right},
@@ -6,7 +6,7 @@ use quorate_core::{
 };
 use quorate_wire::{ErrorBody, Request, Response};
 
-/// What is kept of a scoped user's request that waits, or whose answer may name other buckets.
+/// The state for rechecking a request that waits for a change, or whose response may name other buckets.
 pub(super) struct ScopedRequest {
     principal: Principal,
     /// The bucket that the request waits on.
@@ -32,7 +32,7 @@ impl ScopedRequest {
         }))
     }
 
-    /// Removes from the answer what the user may not read.
+    /// Removes the parts of the response that the user may not read.
     pub(super) fn filter_response(&self, access: &AccessTable, response: &mut Response) {
         access.redact(&self.principal, response);
     }

@@ -1,4 +1,4 @@
-//! Reads what the node can do for clients now, and passes its addresses for clients to its peers.
+//! Reports whether the node can serve clients, and exchanges HTTP and Redis addresses with peers.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use quorate_wire::BucketInfo;
 
 use super::Host;
 
-/// Where a node is between its start and its stop.
+/// The stage of a node's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServiceStage {
     Starting,
     Ready,
-    /// The node is drained or stops, but serves requests until its grace period ends.
+    /// The node is being drained or stopped, but serves requests until its grace period ends.
     Draining,
     /// The grace period has ended.
     Drained,
 }
 
-/// What decides whether the node can serve clients.
+/// The state that determines whether the node can serve clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceStatus {
     pub(crate) stage: ServiceStage,
     /// The number of members of the ring.
     pub(crate) members: usize,
-    /// How many of the members this node reaches. It reaches itself.
+    /// The number of reachable members, including this node.
     pub(crate) reachable: usize,
 }
 
@@ -49,8 +49,8 @@ impl Host {
         }
     }
 
-    /// The number of members of which this node needs a majority, and the names of those that it does not
-    /// reach. They are the members of its site if that can work alone, and else all.
+    /// Returns the number of members among which this node needs a majority, and the names of the unreachable
+    /// ones. Only the local site counts if it can operate alone; otherwise all members do.
     pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
         let inner = self.inner();
         let view = inner.node.view();
@@ -82,13 +82,13 @@ impl Host {
         self.inner().node.view().bucket(name)
     }
 
-    /// True if clients may send their tokens to this member: it is not barred, and the certificate that it
-    /// has shown last is still valid.
+    /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
+    /// presented is still valid.
     fn is_trusted_member(&self, name: &str) -> bool {
         if name == self.name {
             return !self.is_unadmitted();
         }
-        // A barred node has no link.
+        // An unadmitted node has no link.
         let peer = self
             .link_to(NodeId::of_name(name))
             .and_then(|link| link.peer_certificate());
@@ -109,7 +109,7 @@ impl Host {
         members
     }
 
-    /// Tells the peers where this node serves a protocol, or that it does not now.
+    /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
     pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
         self.drive_node(|inner, now| inner.node.advertise_address(now, protocol, address));
     }

@@ -1,4 +1,5 @@
-//! What this process tells its peers about itself, and when it must stop because of what they know.
+//! Uses peer handshakes to detect that this node is a clone or has bootstrapped a second cluster, and stops
+//! it.
 
 use std::{
     net::SocketAddr,
@@ -17,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use super::Host;
 use crate::net::link::Link;
 
-/// For this long after its founding, a cluster counts as young. Members call a replaced node within seconds.
+/// How long after bootstrap a cluster counts as young. An earlier cluster would connect within seconds.
 const YOUNG_CLUSTER_AGE: Duration = Duration::from_mins(10);
 /// How long a claim remains a health condition after it was last made.
 const CLAIM_WARNING_TTL: Duration = Duration::from_mins(1);
 
-/// This run of the node.
+/// Identifies this process to peers, and records any reason for evicting it.
 pub(crate) struct ProcessIdentity {
     /// See [`PeerHello::process`].
     pub(crate) id: u64,
@@ -33,12 +34,12 @@ pub(crate) struct ProcessIdentity {
     eviction: OnceLock<EvictionReason>,
 }
 
-/// What a data directory records about the founding of its cluster.
+/// What a data directory records about the bootstrap of its cluster.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BootstrapInfo {
-    /// When this directory founded the cluster, in Unix milliseconds. `None` if it has joined, or is from
-    /// 0.3.0.
+    /// When this directory bootstrapped the cluster, in Unix milliseconds. `None` if it joined a cluster, or
+    /// was created by release 0.3.0.
     pub(crate) at_ms: Option<u64>,
     /// True if an operator has decided to keep this cluster, so that no [`ClusterClaim`] stops the node.
     #[serde(rename = "is_kept")]
@@ -48,10 +49,10 @@ pub(crate) struct BootstrapInfo {
 /// Another node's statement that this node belongs to an earlier cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterClaim {
-    /// The name, certificate id and socket address of that node.
+    /// The name, certificate id and socket address of the claiming node.
     pub(crate) witness: String,
-    /// The id of this node's data directory, if the second cluster has other members, which know it by this
-    /// id.
+    /// The id of this node's data directory, by which the second cluster's other members know it. `None` if
+    /// there are no other members.
     pub(crate) directory: Option<String>,
     /// The addresses through which to rejoin. Empty while the claim awaits an operator's decision.
     pub(crate) rejoin_via: Vec<String>,
@@ -60,7 +61,7 @@ pub(crate) struct ClusterClaim {
 /// Why this process must not continue as its node.
 #[derive(Clone, Debug)]
 pub(crate) enum EvictionReason {
-    /// A member still reaches another process of this node, and has given this reason.
+    /// Another process of this node is still reachable from a member. Holds that member's explanation.
     DuplicateNode(String),
     SecondCluster(ClusterClaim),
 }
@@ -96,7 +97,7 @@ impl ProcessIdentity {
 }
 
 impl Host {
-    /// Returns what this node tells the peer called `name` when it connects.
+    /// Builds the handshake message for a connection to the peer `name`.
     pub(crate) fn peer_hello(&self, name: &str) -> PeerHello {
         let config = self.config();
         let directory = |name: &str| config.directory(NodeId::of_name(name));
@@ -108,9 +109,9 @@ impl Host {
         }
     }
 
-    /// True if the hello of `caller`, received `from` this address, claims that this node's cluster is a
-    /// second one. Stops the node, unless the cluster is kept, or the caller is outside an old cluster of
-    /// several members.
+    /// Returns true if `hello` claims that this node belongs to an earlier cluster. The node then stops if
+    /// its cluster is young or has one member, or if `caller` is an initial member of it. Otherwise, or after
+    /// `--keep-cluster`, it only raises a warning.
     pub(crate) fn detect_second_cluster(
         &self,
         caller: &Principal,
@@ -164,7 +165,7 @@ impl Host {
             .then(|| NodeCondition::warning(ConditionKind::SecondCluster, message))
     }
 
-    /// Stops the node when the peer of `link` refuses it as a clone. Never returns.
+    /// Stops the node when the peer of `link` rejects it as a clone. Never returns.
     pub(crate) async fn stop_if_duplicate(&self, link: &Link) {
         loop {
             let reason = link.until_duplicate_notice().await;
@@ -194,7 +195,7 @@ impl Host {
         running.is_some_and(|running| running != hello.process_identity)
     }
 
-    /// Tells the node that a new process of `peer` was admitted.
+    /// Notifies the node that a new process of `peer` was admitted.
     pub(crate) fn on_new_process(&self, peer: NodeId, hello: &PeerHello) {
         self.drive_node(|inner, now| inner.node.handle_new_process(now, peer, &hello.address));
     }

@@ -7,7 +7,7 @@ use super::Host;
 use crate::disk::pause_schedule::is_turn_to_reopen;
 
 impl Host {
-    /// Part of the periodic disk check.
+    /// Allows or forbids store pauses, depending on whose turn it is. Called by the periodic disk check.
     pub(super) fn schedule_store_pauses(&self, store: &DiskReader) {
         let me = NodeId::of_name(&self.name);
         let config = self.inner().node.view().config().clone();

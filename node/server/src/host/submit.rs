@@ -15,7 +15,7 @@ use tokio::{sync::oneshot, task::yield_now};
 use super::{Host, Recipient, inbox::Submission, op_ids::PendingOpId};
 use crate::observe::{audit, metrics::Op, traces};
 
-/// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
+/// The future response to a request from an HTTP or Redis task. Dropping it cancels the request.
 pub(crate) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
@@ -24,14 +24,14 @@ pub(crate) struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Returns the operation id of a write that has no answer yet, as 32 hex digits.
+    /// Returns the operation id of a pending write, as 32 hex digits.
     pub(crate) fn op_id(&self) -> Option<String> {
         Some(format!("{:032x}", self.write.as_ref()?.id))
     }
 }
 
 impl Future for PendingResponse {
-    /// An error means that the node stopped before it answered.
+    /// An error means that the node stopped before it responded.
     type Output = Result<Response, oneshot::error::RecvError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -153,7 +153,7 @@ impl Host {
         });
     }
 
-    /// Cancels a request because no task waits for its answer.
+    /// Cancels a request because no task waits for its response.
     fn cancel(&self, id: u64) {
         self.drive_node(|inner, now| {
             if let Some(id) = inner.open_requests.cancel(id) {

@@ -19,7 +19,7 @@ use crate::{
 };
 
 impl HttpFrontend {
-    /// Enters the user of a request in the registry. The result is cancelled when its access ends.
+    /// Records the request's user on its connection. The result is cancelled if the token becomes invalid.
     pub(super) fn register_user(
         &self,
         handle: &ConnectionHandle,
@@ -39,14 +39,14 @@ impl HttpFrontend {
         })
     }
 
-    /// Runs a request until it has an answer, or its token is no longer valid.
+    /// Runs a request, and cancels it if its token expires or is revoked meanwhile.
     pub(super) async fn run_while_token_valid(
         &self,
         handle: &ConnectionHandle,
         request: Request,
         next: Next,
     ) -> Response {
-        // Without a valid token nothing is cancelled: the handlers refuse what needs one.
+        // A request without a valid token runs too; handlers that need a token reject it themselves.
         let user = self.authenticate(request.headers()).ok();
         let ended = match user
             .map(|user| self.register_connection(handle, user))
@@ -67,7 +67,7 @@ impl HttpFrontend {
         }
     }
 
-    /// Refuses a request that is meant for another site, where the client would not see its own writes.
+    /// Rejects a request that is meant for another site, where the client would not see its own writes.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), HttpError> {
         let own = self.host.site.as_str();
         let Some(requested) = headers
@@ -89,7 +89,7 @@ impl HttpFrontend {
         Ok(self.authenticate(headers)?.principal.clone())
     }
 
-    /// Refuses a request before its body is read. The node checks the same right again.
+    /// Checks a permission early, before the request body is read. The node checks it again.
     pub(super) fn require_right(
         &self,
         principal: &Principal,
@@ -147,8 +147,8 @@ fn is_own_host(host: &str, names: &[String]) -> bool {
     names.any(|name| bare.eq_ignore_ascii_case(name)) || bare.parse::<IpAddr>().is_ok()
 }
 
-/// Whether the host is one word without a port, which nginx sends for an `upstream`. No page on the internet
-/// has such a name.
+/// Whether the host is a single label without a port, as nginx sends for an `upstream`. No public website has
+/// such a name, so it is safe from DNS rebinding.
 fn is_upstream_name(host: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     !host.is_empty() && host.bytes().all(is_plain)

@@ -2,7 +2,7 @@
 //!
 //! The operations are independent and have no order: some may succeed while others fail. Each one
 //! has its own result, with the status and the JSON of the corresponding single request. The number
-//! of operations in progress is bounded, and so are the bytes of the encoded answer. Those that start
+//! of operations in progress is bounded, and so are the bytes of the encoded response. Those that start
 //! together share messages and syncs.
 
 use std::{borrow::Cow, io, ops::Not};
@@ -44,8 +44,8 @@ use crate::{
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations of one batch that run concurrently.
 const IN_FLIGHT_MAX: usize = 128;
-/// The size of an encoded answer beyond which it takes no values (limit `batch_answer_bytes`). It is half of
-/// the smallest memory for answers, so a client that does not read leaves room for others.
+/// The encoded response size beyond which no more values are added (limit `batch_answer_bytes`). This is half
+/// of the smallest response pool, so a client that stops reading cannot starve others.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize, JsonSchema)]
@@ -234,12 +234,12 @@ impl BatchOperation {
     }
 }
 
-/// An operation of a batch whose answer is outstanding.
+/// An operation of a batch whose response is outstanding.
 struct PendingOperation {
     bucket: String,
     key: Name,
     is_conditional: bool,
-    /// The probable size of the answer.
+    /// The estimated size of the response.
     expected_bytes: usize,
 }
 
@@ -272,12 +272,12 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             .user_share(&principal.name)
             .charge(0),
     };
-    // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
+    // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
     let bytes_max = web.host.buffers.responses.max() / RESPONSE_POOL_PARTS;
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
-        // Operations that each took the place of one that has ended would start alone.
+        // Refill only when half empty, so that operations start in groups and share messages and syncs.
         let refills = waiting.len() <= IN_FLIGHT_MAX / 2;
         while refills
             && waiting.len() < IN_FLIGHT_MAX
@@ -297,7 +297,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
     Ok(results.into_response())
 }
 
-/// The JSON of a single request, with what its status line and headers would say.
+/// The result of one operation: the JSON body of the equivalent single request, plus its status and headers.
 #[derive(Serialize)]
 struct BatchResult<'a> {
     status: u16,
@@ -305,7 +305,7 @@ struct BatchResult<'a> {
     body: ResultBody<'a>,
     #[serde(skip_serializing_if = "Not::not")]
     resent: bool,
-    /// Of a failed write, so that the client can repeat the same operation. Any other has it in its body.
+    /// The id of a failed write, for a safe retry. A successful write has its id in `body`.
     #[serde(skip_serializing_if = "Option::is_none")]
     op_id: Option<&'a str>,
 }
@@ -318,14 +318,14 @@ enum ResultBody<'a> {
     Error(Value),
 }
 
-/// The answer to a batch. Each result is followed by a comma.
+/// The JSON response to a batch, while it is being built. Each result is followed by a comma.
 struct BatchResponse {
     body: Vec<u8>,
-    /// The memory of `body`.
+    /// Accounts for `body` in the response pool.
     lease: ByteLease,
 }
 
-/// Appends to the answer, and fails at [`RESPONSE_BYTES_MAX`].
+/// Appends to the response, and fails at [`RESPONSE_BYTES_MAX`].
 impl io::Write for BatchResponse {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.body.len() + bytes.len() > RESPONSE_BYTES_MAX {
@@ -442,7 +442,7 @@ fn error_result(error: &ErrorBody) -> (StatusCode, ResultBody<'static>) {
     )
 }
 
-/// Translates an operation. The future carries it out.
+/// Translates an operation into a node request, and returns a future that executes it.
 fn start_operation(
     web: &HttpFrontend,
     principal: &Principal,
@@ -468,12 +468,12 @@ fn start_operation(
         let _permit = web.admit(&mut request, principal).await?;
         let pending = web.host.submit_request(request, principal);
         let op_id = pending.op_id();
-        // A request remains without an answer only if the node stops.
+        // A request remains without a response only if the node stops.
         let response = web.await_response(pending).await.unwrap_or_else(|| {
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });
-        // The answer counts as memory while it waits for the earlier ones.
+        // Account for the response's memory while it waits for the earlier operations.
         let buffers = &web.host.buffers;
         let response = buffers.charge_response(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))

@@ -55,7 +55,7 @@ pub(super) async fn receive(
     })
 }
 
-/// Makes `lease` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
+/// Reads the body. `lease` grows with the received bytes, not `Content-Length`. Small bodies never wait.
 async fn collect(
     web: &HttpFrontend,
     mut lease: ByteLease,
@@ -95,10 +95,10 @@ async fn collect(
 
 /// Ends the request here if its client has already disconnected, as far as the node can tell.
 ///
-/// After a pause of the whole process, the node finds requests whose clients have given up long
-/// ago. Reading a request does not reveal that its connection has been closed; only the next poll
-/// of the sockets does, and then the connection drops this future. So wait for that poll, in a
-/// separate task, because this task is also woken by parts of its body.
+/// After a process stall, the sockets may hold requests whose clients timed out long ago. Reading a request
+/// does not reveal that its connection is closed. The next poll of the sockets does, and the connection then
+/// drops this future. A separate task waits for that poll, because the current task is also woken by chunks
+/// of its body.
 pub(super) async fn detect_disconnect(web: &HttpFrontend) {
     // Ignore a join error, which only means that the node is stopping.
     let _ = web.tasks.spawn(yield_now()).await;

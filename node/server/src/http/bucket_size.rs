@@ -25,15 +25,15 @@ use crate::{
 
 const TIMEOUT_MS: u32 = 5_000;
 const PAGE_ITEMS: u32 = 1_000;
-/// No further page is listed after this many items, or after this time.
+/// Listing stops after this many items, or after `LISTING_TIME`.
 const LISTED_ITEMS_MAX: usize = 5_000;
 const LISTING_TIME: Duration = Duration::from_secs(2);
-/// No further item is read after this many, or after this many bytes.
+/// Sampling stops after this many reads, or after `READ_BYTES_MAX` bytes.
 const READS_MAX: usize = 100;
 const READ_BYTES_MAX: usize = 16 << 20;
 const CONCURRENT_READS: usize = 4;
 
-/// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each exact or marked as not.
+/// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each marked as exact or approximate.
 pub(super) async fn measure(
     State(web): HttpState,
     name: PathParams<String>,
@@ -65,7 +65,7 @@ struct BucketReader<'a> {
 }
 
 impl BucketReader<'_> {
-    /// Returns the first items of the bucket, and whether they are all.
+    /// Returns the first items of the bucket, and whether the listing is complete.
     async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
         let mut listed = Vec::new();
         let mut cursor = Bytes::new();

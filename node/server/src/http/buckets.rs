@@ -25,7 +25,7 @@ const TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PathParams<T> = Result<Path<T>, PathRejection>;
 
-/// What an index holds.
+/// The definition of an index.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct IndexBody {
@@ -70,7 +70,7 @@ pub(super) async fn put(
     };
     let show = BucketRequest::Show { name: name.clone() };
     let bucket = match send_bucket_request(&web, &principal, show).await {
-        // This needs no majority, so an application can also start on the small side of a network partition.
+        // A no-op needs no majority, so an application can also start on the minority side of a partition.
         Ok(bucket) if has_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
             send_bucket_request(
@@ -154,7 +154,7 @@ pub(super) async fn remove_index(
 fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     let mut current = view::json(BucketView::new(bucket));
     let requested = view::json(options);
-    // The view leaves these out if they are off.
+    // The view omits these settings when they are disabled.
     current["sorted"] = bucket.sorted.into();
     current["feed_ms"] = bucket.feed_ms.into();
     let mut requested = requested.as_object().into_iter().flatten();

@@ -1,4 +1,4 @@
-//! Answers questions about the cluster, with the same JSON as the command line.
+//! The read-only `/v1` endpoints about the cluster, with the same JSON as the command line.
 //!
 //! The ring can be changed only on the command line, where the operator sees the plan first.
 
@@ -67,7 +67,7 @@ pub(super) async fn status(State(web): HttpState, headers: HeaderMap) -> JsonRes
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct NodesBody {
-    /// The site of the node that answers.
+    /// The site of the responding node.
     site: String,
     nodes: Vec<NodeAddress>,
 }
@@ -76,7 +76,7 @@ pub(super) struct NodesBody {
 struct NodeAddress {
     name: String,
     site: String,
-    /// `HOST:DEFAULT_PORT`.
+    /// The node's HTTP address, `HOST:PORT`.
     http: String,
 }
 
@@ -90,9 +90,9 @@ pub(super) async fn nodes(
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    // A loopback address would lead any other caller to its own machine.
+    // Return loopback addresses only to local callers; a remote caller would connect to itself.
     let is_local_caller = host.is_some_and(is_loopback);
-    // A caller without TLS would show its token to the network, and then be refused.
+    // Hide remote addresses from a plaintext caller, which would expose its token and be rejected.
     let may_leave_host =
         transport == Transport::Tls || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
     let members = web.host.http_addresses().into_iter();
@@ -148,7 +148,7 @@ pub(super) async fn top(State(web): HttpState, headers: HeaderMap) -> JsonResult
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SlowQuery {
-    /// The most requests to list; 20 by default.
+    /// The maximum number of requests to list; 20 by default.
     #[schemars(range(min = 1, max = 1_000))]
     limit: Option<u32>,
 }
@@ -176,8 +176,8 @@ pub(super) struct RingBody<'a> {
     moving: Vec<MovingView>,
 }
 
-/// `/v1/ring`: the output of `ring show`, the most replicas of any bucket in this site, and the partitions
-/// that move.
+/// `/v1/ring`: the output of `ring show`, the highest replica count of any bucket in this site, and the
+/// partitions that are being moved.
 pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Ring(reply) =
         authenticate_and_send(&web, &headers, quorate_wire::Request::Ring).await?

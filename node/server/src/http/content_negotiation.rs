@@ -1,4 +1,4 @@
-//! Decides the form of an answer from the `Accept` headers.
+//! Decides the form of a response from the `Accept` headers.
 //!
 //! The server sends a value as raw bytes unless the client clearly prefers JSON. Many clients list
 //! `application/json` first although they accept anything else equally well (`application/json,
@@ -6,7 +6,7 @@
 
 use axum::http::{HeaderMap, header};
 
-/// The form of the answer to a read.
+/// The form of the response to a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseFormat {
     /// A single value as raw bytes, siblings as JSON.

@@ -1,4 +1,4 @@
-//! Cross-origin resource sharing (CORS): lets the pages of `http_origins` read this node's answers.
+//! Cross-origin resource sharing (CORS): lets the pages of `http_origins` read this node's responses.
 //!
 //! The list grants no access to data: each request still needs its token, and cookies are never used.
 
@@ -11,7 +11,7 @@ use axum::{
 use super::{error::HttpError, headers::set};
 
 const METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE";
-/// For how many seconds a browser may reuse the answer to a preflight. Chromium allows no more.
+/// For how many seconds a browser may reuse a preflight response. This is Chromium's maximum.
 const PREFLIGHT_SECONDS: &str = "7200";
 
 /// Where a request comes from, according to its header `Origin`.
@@ -34,8 +34,8 @@ impl Origin {
         }
     }
 
-    /// Answers the request if it is a preflight. That needs no token and meets no limit, because a page
-    /// could not see why its preflight was refused.
+    /// Returns the response if the request is a preflight. Preflights are exempt from authentication and
+    /// limits, because browsers do not let a page see why its preflight failed.
     pub(super) fn preflight_response(&self, request: &Request) -> Option<Response> {
         let request_headers = request.headers();
         if request.method() != Method::OPTIONS
@@ -60,7 +60,7 @@ impl Origin {
         Some((StatusCode::NO_CONTENT, headers).into_response())
     }
 
-    /// Lets an allowed origin read an answer, and all headers that the answer has so far.
+    /// Lets an allowed origin read a response, and all headers that the response has so far.
     pub(super) fn add_cors_headers(self, headers: &mut HeaderMap) {
         match self {
             Self::Absent => return,

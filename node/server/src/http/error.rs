@@ -1,4 +1,4 @@
-//! Turns errors into HTTP answers: a status, a JSON body and headers.
+//! Turns errors into HTTP responses: a status, a JSON body and headers.
 //!
 //! The body is the same as on the command line, so that scripts need to know only one form. Status
 //! 503 means that the client may try again. The code in the body tells whether the request may have
@@ -15,21 +15,21 @@ use serde_json::{Value, json};
 
 use crate::{net::buffers::overloaded, view::error::error_json};
 
-/// Marks the answer to a bad request that has not reached the node, and so is not in its load yet.
+/// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]
 pub(super) struct NeedsErrorCount;
 
-/// Marks a refusal that has not reached the node, and so is not in the audit log yet. Holds its message.
+/// Marks a rejection that has not reached the node, and so is not in the audit log yet. Holds its message.
 #[derive(Clone)]
 pub(super) struct NeedsAuditEntry(pub(super) String);
 
-/// An error as an HTTP answer.
+/// An error as an HTTP response.
 #[derive(Debug)]
 pub(super) struct HttpError {
     status: StatusCode,
     json: Value,
     headers: Vec<(HeaderName, HeaderValue)>,
-    /// The limit that has refused the request.
+    /// The limit that has rejected the request.
     pub(super) limit: Option<Limit>,
     is_from_node: bool,
 }
@@ -45,11 +45,11 @@ impl HttpError {
         }
     }
 
-    /// Adds that nothing was applied, and any advice, as [`ErrorBody`] does.
+    /// Appends "nothing was applied" and any advice to the message, as [`ErrorBody`] does.
     pub(super) fn not_applied(mut self, advice: Option<&str>) -> Self {
         let error = &mut self.json["error"];
         let problem = error["message"].as_str().unwrap_or_default();
-        // Only the texts are used, because HTTP has codes of its own.
+        // The code is a placeholder: only the formatted texts are copied.
         let mut texts = ErrorBody::new(ErrorCode::InvalidArgument, problem).not_applied();
         if let Some(advice) = advice {
             texts = texts.with_advice(advice);
@@ -70,7 +70,7 @@ impl HttpError {
         Self::from(overloaded(limit))
     }
 
-    /// Returns an error with which the node has answered.
+    /// Converts an error response of the node, which has already been counted and audited.
     pub(super) fn from_node_error(error: ErrorBody) -> Self {
         Self {
             is_from_node: true,
@@ -78,13 +78,13 @@ impl HttpError {
         }
     }
 
-    /// Returns the error for a request that the node did not answer before it stopped.
+    /// Returns the error for a request that was still pending when the node stopped.
     pub(super) fn stopping() -> Self {
         let message = "the node stopped before it knew the outcome";
         Self::from(ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
 
-    /// Returns the error for an answer of the wrong kind from the node, which is a bug.
+    /// Returns the error for a response of the wrong kind from the node, which is a bug.
     pub(super) fn unexpected_response() -> Self {
         let message = "unexpected response type from the node";
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
@@ -94,7 +94,7 @@ impl HttpError {
         &self.json
     }
 
-    /// True if the consumer of a feed must begin again.
+    /// True if the consumer of a feed must restart from a snapshot.
     pub(super) fn needs_feed_resync(&self) -> bool {
         self.status == StatusCode::GONE
     }
@@ -190,7 +190,7 @@ impl IntoResponse for HttpError {
                 .insert(NeedsAuditEntry(message.to_owned()));
         }
         response.headers_mut().extend(self.headers);
-        // Browsers ask for pages that do not exist, such as icons.
+        // Do not count 404s, because browsers request missing files such as icons on their own.
         if !self.is_from_node
             && self.status.is_client_error()
             && self.status != StatusCode::NOT_FOUND

@@ -46,7 +46,7 @@ pub(super) async fn authorize(
         .map(|_| principal)
 }
 
-/// True if the user may see an event. A note is free text, which may name any bucket.
+/// True if the user may see an event. A free-text `note` may name any bucket, so it needs access to all.
 fn may_see(host: &Host, principal: &Principal, event: &Value) -> bool {
     let right = match event["bucket"].as_str() {
         Some(bucket) => Right::read(bucket),
@@ -111,7 +111,7 @@ async fn send_events(
         changes.mark_unchanged();
         for entry in host.recent_events.since(after) {
             after = entry.number;
-            // A comment stands for a hidden event, so that the stream does not fall silent.
+            // Replace a hidden event by a keep-alive comment, so that the stream does not time out.
             let text = if may_see(host, principal, &entry.json) {
                 format!("id: {after}\ndata: {}\n\n", entry.json)
             } else {
@@ -126,7 +126,7 @@ async fn send_events(
     }
 }
 
-/// Sends text to a reader of a stream. `None` if it has left, or has stopped reading.
+/// Sends text on an event stream. Returns `None` if the client has disconnected or stopped reading.
 pub(super) async fn send(
     sender: &mut Sender<Bytes, Infallible>,
     text: impl Into<Bytes>,

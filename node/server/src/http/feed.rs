@@ -50,10 +50,10 @@ pub(super) struct FeedParameters {
     from: String,
     /// This consumer's part of the keys, such as `1/4`.
     part: Option<String>,
-    /// The most changes in the page: 100 by default, 1,000 at most.
+    /// The maximum number of changes in the page: 100 by default, 1,000 at most.
     #[schemars(with = "u32")]
     limit: String,
-    /// How long to wait for a change; at most 5 s count.
+    /// How long to wait for a change; capped at 5 s.
     wait: String,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
@@ -116,7 +116,7 @@ pub(super) async fn follow(
         },
         from_now: params.from == "now" && last != Some(RESYNC_EVENT_ID),
         part: match params.part.as_deref() {
-            // A consumer whose part is unset by mistake must not get the keys of all the others.
+            // Reject an accidentally empty `part`, which would select the keys of all consumers.
             Some("") => {
                 return Err(HttpError::bad_request(
                     "`part` is empty: give one such as 1/4, or leave it out",
@@ -148,7 +148,7 @@ pub(super) async fn follow(
             },
         ));
     }
-    // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
+    // A browser never reconnects after a status other than 200, so use one only for permanent errors.
     let first = match first {
         Err(error) if !error.needs_feed_resync() && !error.is_transient() => return Err(error),
         first => first,
@@ -173,7 +173,7 @@ pub(super) async fn follow(
         }
         drop(permit);
     });
-    // Only a new connection lets a load balancer choose another node when the stream has ended.
+    // Close the connection after the stream, so that a load balancer can choose another node.
     let headers = [
         (header::CONTENT_TYPE, EVENT_STREAM),
         (header::CONNECTION, "close"),
@@ -195,8 +195,8 @@ pub(super) fn wants_event_stream(request: &Request) -> bool {
             .is_some_and(wants_events)
 }
 
-/// Turns a refusal into a stream that ends after one `error` event. An `EventSource` then reconnects, whereas
-/// any status but 200 would close it for good.
+/// Converts a rejection into a stream that ends after one `error` event. An `EventSource` then reconnects,
+/// whereas any status other than 200 would close it permanently.
 pub(super) async fn error_as_event_stream(rejection: Response) -> Response {
     let (mut head, body) = rejection.into_parts();
     let error = to_bytes(body, usize::MAX).await.unwrap_or_default();
@@ -225,8 +225,8 @@ async fn read_page(
     web.principal(headers).map(|_| page)
 }
 
-/// Sends page after page, until the client leaves or stops reading. At most one waits to be sent.
-/// The stream ends if this node lacks a majority, so that the client reconnects to another one.
+/// Streams pages until the client disconnects or stops reading, buffering at most one. The stream ends if
+/// this node cannot reach a majority, so that the client reconnects to another node.
 async fn send_events(
     web: &HttpFrontend,
     user: &str,
@@ -290,7 +290,7 @@ async fn send_events(
     }
 }
 
-/// Only the end of a page has an id, so a client that loses its connection gets the whole page again.
+/// Formats a page as events. Only the last has an id, so an interrupted page is resent in full.
 fn write_events(text: &mut String, page: &FeedReply) -> std::fmt::Result {
     for change in &page.changes {
         write!(

@@ -27,12 +27,12 @@ use crate::{
 
 /// The maximum number of readers of `/events`.
 const EVENT_STREAMS_MAX: usize = 32;
-/// HTTP may use the node's requests in flight divided by this number. Its other requests queue.
+/// HTTP may use `1 / REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests queue.
 const REQUEST_SHARE_DIVISOR: usize = 4;
-/// Waiters that queue for the memory of answers get one of this many parts of it.
+/// Long polls that retry for lack of memory may reserve `1 / LARGE_RESPONSE_DIVISOR` of the response pool.
 const LARGE_RESPONSE_DIVISOR: usize = 2;
 
-/// What the node's configuration says about HTTP.
+/// The HTTP settings from the node's configuration.
 pub(crate) struct HttpSettings {
     /// The host names that requests may use in their `Host` header.
     pub(crate) allowed_hosts: Vec<String>,
@@ -77,7 +77,7 @@ impl HttpFrontend {
         }
     }
 
-    /// Returns an answer that may contain large values. It counts as memory until it is sent.
+    /// Builds a JSON response whose body counts against the user's memory share until it is sent.
     pub(super) fn json_response(&self, to: &Principal, json: &impl Serialize) -> Response {
         let body = serde_json::to_vec(json).expect("names of fields are text");
         // A boxed slice has no spare capacity, which would not be counted.
@@ -88,7 +88,7 @@ impl HttpFrontend {
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 
-    /// Takes a permit for a request that waits.
+    /// Acquires a permit for a long poll or feed. Fails if the user's share or the memory is exhausted.
     pub(super) fn acquire_waiter_permit(&self, from: &Principal) -> Result<Permit, HttpError> {
         if self
             .host
@@ -102,14 +102,14 @@ impl HttpFrontend {
             .ok_or_else(|| self.reject(Limit::Waiters).into())
     }
 
-    /// Counts a request that a limit refuses, and returns its error.
+    /// Counts a request that a limit rejects, and returns its error.
     pub(super) fn reject(&self, limit: Limit) -> ErrorBody {
         self.host.metrics.count_rejected(limit);
         overloaded(limit)
     }
 
-    /// Queues a read or write until the node has room for it, and takes that time off its timeout. Refuses it
-    /// when half of its timeout has passed, or when the node stops. Hold the permit until the answer.
+    /// Waits for an in-flight permit, and deducts the wait from the request's timeout. Fails after half of
+    /// the timeout, or if the node stops. Hold the permit until the response arrives.
     pub(super) async fn admit(
         &self,
         request: &mut Request,
@@ -138,12 +138,12 @@ impl HttpFrontend {
         Ok(Some(permit))
     }
 
-    /// Waits for the node's answer. `None` if the node stops without one.
+    /// Waits for the node's response. `None` if the node stops without one.
     pub(super) async fn await_response(
         &self,
         pending: PendingResponse,
     ) -> Option<quorate_wire::Response> {
-        // Biased: a stopping node refuses at once, which tells the client more.
+        // Biased: a stopping node's rejection is more useful to the client than an unknown outcome.
         tokio::select! {
             biased;
             response = pending => response.ok(),
@@ -151,7 +151,7 @@ impl HttpFrontend {
         }
     }
 
-    /// Sends a request to the node on behalf of an HTTP client, and waits for the answer.
+    /// Sends a request to the node on behalf of an HTTP client, and waits for the response.
     pub(super) async fn send_request(
         &self,
         mut request: Request,
@@ -167,7 +167,7 @@ impl HttpFrontend {
     }
 }
 
-/// Separates the node's errors from its other answers. `None` means that the node has stopped.
+/// Separates the node's errors from its other responses. `None` means that the node has stopped.
 pub(super) fn response_to_result(
     response: Option<quorate_wire::Response>,
 ) -> Result<quorate_wire::Response, HttpError> {

@@ -1,9 +1,8 @@
-//! Closes an HTTP connection so that no request is left without an answer.
+//! Closes an HTTP connection so that no request is left without a response.
 //!
-//! A client may send a request at the moment at which the node closes its idle connection. From the close
-//! alone it could not tell whether a write was applied. So the node first sends a refusal, unasked: a
-//! request that is in flight then has its answer, and an idle client discards it together with the
-//! connection.
+//! A client may send a request just as the node closes its idle connection. From the close alone, the client
+//! could not tell whether a write was applied. The node therefore first sends an unsolicited rejection. It
+//! serves as the response to a request in flight, and an idle client discards it with the connection.
 
 use std::{io, time::Duration};
 
@@ -19,11 +18,11 @@ use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.
 pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
-/// How long it discards the rest of a request. Closing a socket with unread bytes resets the connection, and
-/// the client may lose its answer.
+/// How long a closing connection reads and discards input. Closing a socket with unread bytes resets the
+/// connection, and the client may lose its response.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Closes a connection. `rejection` is the reason, unless the last answer has announced the close.
+/// Closes a connection after sending `rejection`, which is `None` if the last response announced the close.
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     rejection: Option<Limit>,
@@ -43,14 +42,14 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
         }
         copy(stream, &mut sink()).await
     };
-    // Every outcome means that the client has nothing more to send, or has had its time.
+    // Ignore the result: the client has either finished sending or run out of time.
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
 fn rejection_text(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
-    // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
-    // its request again. Any other status would close an `EventSource` for good.
-    // Probes and proxies also expect 408 on a connection that they have left unused.
+    // A browser may read this much later, on a preopened connection. It retries after 408, whereas any other
+    // status would close an `EventSource` permanently. Probes and proxies also expect 408 on a connection
+    // that they never used.
     let is_unused = limit == Limit::HttpConnections && !handle.is_authenticated();
     let status = if web.settings.origins.is_empty() && !is_unused {
         StatusCode::SERVICE_UNAVAILABLE

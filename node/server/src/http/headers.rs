@@ -13,13 +13,13 @@ pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
-/// Says that the `ttl` of a put was copied from a read. Older nodes ignore a header, but reject a parameter.
+/// Marks a put's `ttl` as copied from a read. A header, because older nodes reject unknown parameters.
 pub(super) const KEEP_TTL: HeaderName = HeaderName::from_static("x-quorate-keep-ttl");
-/// Says that a write has had several attempts, so that a library retires its writer.
+/// Marks a write that took several attempts, so that the client library does not reuse its writer id.
 pub(super) const RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
-/// The cluster's time in Unix milliseconds, with which libraries date their writes.
+/// The cluster time in Unix milliseconds, which client libraries embed in operation ids.
 pub(super) const TIME: HeaderName = HeaderName::from_static("x-quorate-time");
-/// In an answer, the node's site. In a request, the only site that may serve it.
+/// In a response, the node's site. In a request, the only site that may serve it.
 pub(super) const SITE: HeaderName = HeaderName::from_static("x-quorate-site");
 const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
 const CONFLICTS: HeaderName = HeaderName::from_static("x-quorate-conflicts");
@@ -33,7 +33,7 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     }
 }
 
-/// Returns the text of an entity tag. Proxies that compress answers mark tags as weak, and leave the text.
+/// Unquotes an entity tag. Accepts `W/`, because compressing proxies mark otherwise unchanged tags as weak.
 pub(super) fn parse_etag(tag: &str) -> Option<&str> {
     let tag = tag.trim();
     tag.strip_prefix("W/")
@@ -62,7 +62,7 @@ pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
     set(headers, header::ETAG, &format!("\"{text}\""));
 }
 
-/// Sets the number of values in the answer, without tombstones, and that of fields with conflicts.
+/// Sets the headers that count the live values and the document fields with conflicts.
 pub(super) fn set_sibling_count(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
     set(headers, SIBLINGS, &values.count().to_string());

@@ -1,4 +1,4 @@
-//! Answers with the load of the whole cluster, from the reports that this node has received.
+//! Serves the request load of the whole cluster, aggregated from the reports that this node has received.
 
 pub(super) mod view;
 
@@ -7,7 +7,7 @@ use axum::{Json, extract::State, http::HeaderMap};
 use self::view::LoadView;
 use super::{error::HttpError, events::authorize, frontend::HttpState};
 
-/// `/v1/load`: the requests that all nodes have answered in each second of the last five minutes.
+/// `/v1/load`: the requests that all nodes have completed in each second of the last five minutes.
 pub(super) async fn recent(
     State(web): HttpState,
     headers: HeaderMap,

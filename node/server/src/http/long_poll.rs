@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{error::HttpError, frontend::HttpFrontend};
 
-/// The backoff of a long poll after a transient refusal.
+/// The backoff of a long poll after a transient rejection.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// The memory that a long poll reserves for its retry, after its answer was refused for lack of memory.
+/// The memory that a long poll reserves for its retry, after its response was rejected for lack of memory.
 const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 
 impl HttpFrontend {
-    /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
-    /// again before the answer.
+    /// Returns the result of a read as soon as it changes, or `Unchanged` after `wait`. The token is checked
+    /// again before returning.
     pub(super) async fn long_poll(
         &self,
         principal: impl Fn() -> Result<Principal, HttpError>,
@@ -31,8 +31,8 @@ impl HttpFrontend {
         principal().and(response)
     }
 
-    /// Thousands of waiters may wake together, and overload the node for a moment. Those that are refused
-    /// then read again, as long as their clients wait anyway.
+    /// Waits for a change, retrying overload rejections until `wait` has elapsed. Thousands of waiters may
+    /// wake together and briefly overload the node.
     async fn until_changed(
         &self,
         from: &Principal,
@@ -44,7 +44,7 @@ impl HttpFrontend {
         let left = || wait.saturating_sub(began.elapsed());
         let mut memory = None;
         loop {
-            // A request that holds memory must not sleep.
+            // Do not wait for a change while holding a memory reservation.
             let left_ms = if memory.is_some() {
                 0
             } else {

@@ -355,17 +355,17 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
     }
 }
 
-/// The paths so far, and the schemas that their answers refer to.
+/// Accumulates the document's paths and the schemas of their responses.
 struct ApiBuilder {
     paths: Map<String, Value>,
     response_schemas: SchemaGenerator,
 }
 
-/// One method on one path, while it is being described.
+/// Builds the description of one HTTP method on one path.
 struct OperationBuilder<'a> {
     json: &'a mut Value,
     response_schemas: &'a mut SchemaGenerator,
-    /// The status of the answer that was described last.
+    /// The status of the response that was described last.
     last_status: u16,
 }
 
@@ -403,7 +403,7 @@ impl OperationBuilder<'_> {
             .into_iter()
             .flatten()
         {
-            // A URL has no null, and the default of a field says nothing of what the node does without it.
+            // Drop nulls, which a URL cannot express, and serde defaults, which are not the effective ones.
             let mut schema = schema.get("anyOf").map_or(schema, |any| &any[0]).clone();
             if schema["type"].is_array() {
                 schema["type"] = schema["type"][0].clone();
@@ -416,11 +416,11 @@ impl OperationBuilder<'_> {
             }
             self.add_parameter(json!({ "name": name, "in": "query", "schema": schema }));
         }
-        // The paths of this document hold the key already.
+        // This document describes the key as a path parameter only.
         self.without_params(&["key"])
     }
 
-    /// Removes the query parameters that this operation refuses.
+    /// Removes the query parameters that this operation rejects.
     fn without_params(self, names: &[&str]) -> Self {
         if let Some(all) = self.json["parameters"].as_array_mut() {
             all.retain(|parameter| {
@@ -460,7 +460,7 @@ impl OperationBuilder<'_> {
         self.response(status, description, JSON, schema.into())
     }
 
-    /// Adds the headers of a key's state to the last answer.
+    /// Adds the context, sibling and version headers to the response that was described last.
     fn with_context_headers(self) -> Self {
         let header =
             |description, kind| json!({ "description": description, "schema": { "type": kind } });
@@ -495,7 +495,7 @@ impl OperationBuilder<'_> {
     }
 }
 
-/// Returns the schema of what a handler reads, without references.
+/// Returns the schema of a request type, with all references inlined.
 fn inline_schema<T: JsonSchema>() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.inline_subschemas = true;

@@ -9,7 +9,7 @@ use axum::{
 
 use super::headers::{EVENT_STREAM, set};
 
-/// By default, nginx gives up on an answer after 60 s, and Debian's `HAProxy` after 50 s.
+/// Below the default response timeouts of nginx (60 s) and Debian's `HAProxy` (50 s).
 const WAIT_MAX: Duration = Duration::from_secs(45);
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
 
@@ -24,7 +24,7 @@ pub(super) fn wait_max(request: &Request) -> Duration {
     }
 }
 
-/// If the answer is a stream, tells proxies to pass on each event at once, without buffering or compression.
+/// For an event stream, sets the headers that disable buffering and compression in proxies.
 pub(super) fn disable_buffering(headers: &mut HeaderMap) {
     if headers
         .get(header::CONTENT_TYPE)

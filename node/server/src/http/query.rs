@@ -33,11 +33,11 @@ pub(super) struct Parameters {
     #[schemars(with = "String")]
     #[serde(rename = "key")]
     _key: IgnoredAny,
-    /// The only sort key or term.
+    /// Matches exactly this sort key or term.
     #[schemars(with = "String")]
     #[serde(rename = "eq")]
     _eq: IgnoredAny,
-    /// What the sort keys or terms begin with.
+    /// Matches the sort keys or terms with this prefix.
     #[schemars(with = "String")]
     #[serde(rename = "prefix")]
     _prefix: IgnoredAny,
@@ -49,21 +49,21 @@ pub(super) struct Parameters {
     #[schemars(with = "String")]
     #[serde(rename = "to")]
     _to: IgnoredAny,
-    /// Of an index, instead of a range: true for the keys with a value that it has skipped.
+    /// For an index, instead of a range: true lists the keys with a value that could not be indexed.
     #[schemars(with = "bool")]
     skipped: String,
     /// True for descending order.
     #[schemars(with = "bool")]
     reverse: String,
-    /// The most items in the page: 100 by default, 1,000 at most.
+    /// The maximum number of items in the page: 100 by default, 1,000 at most.
     #[schemars(with = "u32")]
     limit: String,
     /// The cursor of the previous page.
     cursor: String,
-    /// The number of replicas that must answer.
+    /// The number of replicas that must respond.
     #[schemars(with = "u8")]
     r: String,
-    /// Of a collection: how long to wait for a change since `If-None-Match`, or else for an item.
+    /// For a collection: how long to wait for a change since `If-None-Match`, or without it for any item.
     wait: String,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
@@ -179,7 +179,7 @@ fn parse_range(uri: &axum::http::Uri, skipped: bool) -> Result<QueryRange, HttpE
     let from = param_bytes(uri, "from")?;
     let to = param_bytes(uri, "to")?;
     let given = |bound: &Bytes| !bound.is_empty();
-    // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
+    // An empty `eq` without other bounds matches the empty term. Ignoring it would match everything.
     let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);
     Ok(QueryRange {
         eq: param_bytes(uri, "eq")?.filter(|eq| is_alone || given(eq)),

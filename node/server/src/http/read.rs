@@ -1,6 +1,6 @@
 //! Reads keys and lists them: `/kv/BUCKET/KEY`.
 //!
-//! A single value is sent as raw bytes; siblings are sent together, with status 300. Either answer has
+//! A single value is sent as raw bytes; siblings are sent together, with status 300. Either response has
 //! the causal context for the next write of the key. Quorums are query parameters with the same names
 //! as on the command line.
 
@@ -58,13 +58,13 @@ pub(super) struct GetQuery {
     #[schemars(with = "String")]
     #[serde(default, rename = "key")]
     _key: IgnoredAny,
-    /// The number of replicas that must answer.
+    /// The number of replicas that must respond.
     r: Option<u8>,
-    /// How many of them must be primaries.
+    /// How many of the responding replicas must be primaries.
     pr: Option<u8>,
     /// In how many sites the quorum must be met: a number, or `all`.
     sites: Option<String>,
-    /// How long to wait for a change since `If-None-Match`, or else for a value.
+    /// How long to wait for a change since `If-None-Match`, or without that header for any value.
     #[serde(default)]
     wait: String,
     /// How long the request may take, such as `250ms`; `5s` by default.
@@ -84,7 +84,7 @@ pub(super) async fn get(
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
     let wait_max = proxy::wait_max(&request);
     let reply = match (unless, &query.wait[..]) {
-        // A cache may send tags of its own. The value is always a right answer to those.
+        // Ignore an unparsable entity tag, which may come from a cache. A full response is always valid.
         (Ok(None) | Err(_), "") => {
             web.send_request(quorate_wire::Request::Get(get), principal)
                 .await?
@@ -218,15 +218,15 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct KeysQuery {
-    /// What the keys begin with.
-    // `bytes_of` parses it, because it need not be UTF-8.
+    /// Lists only the keys with this prefix.
+    // `param_bytes_or_empty` parses it, because it need not be UTF-8.
     #[schemars(with = "String")]
     #[serde(default, rename = "prefix")]
     _prefix: IgnoredAny,
     /// The cursor of the previous page.
     #[serde(default)]
     cursor: String,
-    /// The most keys in the page; 100 by default.
+    /// The maximum number of keys in the page; 100 by default.
     limit: Option<u32>,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,

@@ -1,6 +1,6 @@
 //! Accepts HTTP connections, and limits their number, their duration and the size of their headers.
 //!
-//! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. The registry
+//! A connection is closed if it sends nothing, sends too slowly, or does not read its response. The registry
 //! decides who is evicted if there are too many.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -54,13 +54,13 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a closing connection may take to finish its TLS handshake.
 const CLOSING_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most requests that start before all other tasks have run. Without this limit, a burst on thousands of
-/// connections would delay the heartbeats and answers of peers, until these count as lost.
+/// The maximum number of requests that start per scheduler round. Without a limit, a burst on thousands of
+/// connections would delay heartbeats and responses from peers until they time out.
 const REQUEST_BURST_MAX: usize = 128;
-/// For at most this time, a stopping node takes connections from the backlog.
+/// How long a stopping node may keep accepting connections from the listener's backlog.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the tasks of all connections share.
+/// The state shared by all connection tasks.
 struct HttpServer {
     web: Arc<HttpFrontend>,
     router: TowerToHyperService<Router>,
@@ -100,7 +100,7 @@ fn copy_request_head(request: &mut Request<Incoming>) {
     if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
         *request.uri_mut() = copy;
     }
-    // The old map has the capacity of the last answer's.
+    // Use a new map, because the old one retains the capacity of the previous response's headers.
     let mut headers = HeaderMap::with_capacity(request.headers().len());
     for (name, value) in request.headers() {
         let copy = HeaderValue::from_bytes(value.as_bytes());
@@ -116,7 +116,7 @@ impl HttpServer {
             .tasks
             .clone()
             .spawn(audit::with_remote_address(address, async move {
-                // Biased: an aborted connection still sends its refusal, if that needs no waiting.
+                // Biased: an aborted connection still sends its rejection if it can do so without blocking.
                 tokio::select! {
                     biased;
                     () = self.negotiate_and_serve(stream, &handle) => {}
@@ -136,13 +136,13 @@ impl HttpServer {
             Ok(Either::Right(tls)) => {
                 Box::pin(self.serve_connection(tls, Transport::Tls, handle)).await;
             }
-            Err(error) => tracing::debug!(%error, "http connection refused"),
+            Err(error) => tracing::debug!(%error, "http connection rejected"),
         }
     }
 
-    /// Waits until a connection is to close, and returns the reason.
+    /// Waits for a signal to close the connection, and returns the reason.
     async fn wait_for_close_reason(&self, handle: &ConnectionHandle) -> Limit {
-        // Biased: a stop is the better reason. All branches are cancel-safe.
+        // Biased: if both apply, report that the node is stopping. All branches are cancel-safe.
         tokio::select! {
             biased;
             () = self.web.stop.cancelled() => Limit::Draining,
@@ -161,7 +161,7 @@ impl HttpServer {
             handle.aborted.run_until_cancelled(sleep(grace)).await;
         };
         let mut first = [0];
-        // Biased, here and below: what the client has sent comes first.
+        // Biased, here and below: input from the client takes priority over closing.
         let has_input = tokio::select! {
             biased;
             peeked = timeout(HEADERS_TIMEOUT, stream.peek(&mut first)) => peeked.is_ok(),
@@ -183,7 +183,7 @@ impl HttpServer {
         }
     }
 
-    /// Waits, behind its user's other requests, while [`REQUEST_BURST_MAX`] others have just started.
+    /// Limits request starts to [`REQUEST_BURST_MAX`] per scheduler round, queueing each user separately.
     async fn throttle_request(&self, handle: &ConnectionHandle) {
         let user = handle.user_name();
         let permit = if user.is_empty() {
@@ -191,7 +191,7 @@ impl HttpServer {
         } else {
             self.start_permits.acquire(&user).await
         };
-        // A task of its own returns the permit, so that a slow request delays nobody.
+        // A separate task releases the permit, so that a slow request does not delay others.
         self.web.tasks.spawn(async move {
             yield_now().await;
             drop(permit);
@@ -209,7 +209,7 @@ impl HttpServer {
         close(&mut stream, rejection, handle, &self.web).await;
     }
 
-    /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
+    /// Serves a connection's requests. Returns the rejection to send if the client may still send another.
     async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: &mut S,
@@ -239,16 +239,16 @@ impl HttpServer {
             .header_read_timeout(HEADERS_TIMEOUT)
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEADER_BYTES_MAX)
-            // Otherwise each connection would keep a buffer as large as its largest answer.
+            // Without vectored writes, each connection would keep a buffer the size of its largest response.
             .writev(true)
             .serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        // Biased: a request that has arrived is read first, and gets a proper answer.
+        // Biased: a request that has arrived is read first, and gets a proper response.
         let ended = tokio::select! {
             biased;
             ended = connection.as_mut() => ended,
             reason = self.wait_for_close_reason(handle) => {
-                // Without a user, a request in progress has had no effect.
+                // An unauthenticated request has no effects, so it can be rejected even while in progress.
                 let is_harmless = handle.aborted.is_cancelled() && !handle.is_authenticated();
                 if is_harmless || !handle.is_busy() {
                     return Some(reason);

@@ -1,4 +1,4 @@
-//! Refuses input that a request does not use. Ignoring it would do something else than the client has meant.
+//! Rejects parameters and bodies that do not apply to a request. Ignoring them would hide client mistakes.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use tokio::time::timeout;
 
 use super::{error::HttpError, url_params::parse_query};
 
-/// How long a chunked body may take to turn out empty. It is short, because no token has been checked yet.
+/// How long to wait for the end of a body that must be empty. Short, as no token has been checked yet.
 const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Refuses the first input that is marked as unused. `operation` begins the message.
+/// Fails for the first `(name, is_unused)` pair that is unused. `operation` starts the error message.
 pub(super) fn reject_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
@@ -25,7 +25,7 @@ pub(super) fn reject_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<
     Err(ErrorBody::new(ErrorCode::InvalidArgument, message).not_applied())
 }
 
-/// Refuses every query parameter.
+/// Rejects every query parameter.
 pub(super) async fn reject_params(request: Request) -> Result<Request, HttpError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -35,7 +35,7 @@ pub(super) async fn reject_params(request: Request) -> Result<Request, HttpError
     Ok(request)
 }
 
-/// Refuses the body of a `GET`, `HEAD` or `DELETE`.
+/// Rejects the body of a `GET`, `HEAD` or `DELETE`.
 pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> {
     if matches!(
         *request.method(),
@@ -46,7 +46,7 @@ pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> 
     Ok(request)
 }
 
-/// Refuses the body of a read or delete, whatever its method.
+/// Rejects the body of a read or delete, whatever its method.
 pub(super) async fn reject_any_body(mut request: Request) -> Result<Request, HttpError> {
     let body: Body = std::mem::take(request.body_mut());
     let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;

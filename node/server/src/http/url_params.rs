@@ -123,7 +123,7 @@ pub(super) fn param_bytes_or_empty(uri: &Uri, name: &str) -> Result<Bytes, HttpE
 pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
     let value = pairs.find_map(|pair| {
-        // Every spelling that `query` accepts must be found here, or the parameter would be ignored.
+        // Match every spelling that `parse_query` accepts, or the parameter would be silently ignored.
         let (given, value) = pair.split_once('=').unwrap_or((pair, ""));
         (percent_decode(given)? == name.as_bytes()).then_some(value)
     });

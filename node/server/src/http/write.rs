@@ -1,8 +1,8 @@
-//! A single HTTP write: reads its [`WriteSpec`] from the method, query, headers and body, and answers it.
+//! Handles a single HTTP write, building its [`WriteSpec`] from the method, query, headers and body.
 //!
 //! The causal context comes in its own header, or as the entity tag in `If-Match`, which also makes the
 //! write conditional. A client may set the id of its operation, and can then safely repeat it.
-//! Otherwise the answer contains the id that the server assigned, even if the outcome is unknown.
+//! Otherwise the response contains the id that the server assigned, even if the outcome is unknown.
 
 use axum::{
     extract::Request,
@@ -47,7 +47,7 @@ pub(super) struct WriteQuery {
     retry: bool,
     /// The number of nodes that must have the write on disk.
     w: Option<u8>,
-    /// How many of them must be primaries.
+    /// How many of the acknowledging nodes must be primaries.
     pw: Option<u8>,
     /// In how many sites the quorum must be met: a number, or `all`.
     sites: Option<String>,
@@ -67,7 +67,7 @@ pub(super) struct WriteQuery {
     if_version: Option<u64>,
 }
 
-/// Answers a `PUT`, `POST`, `PATCH` or `DELETE` of a key.
+/// Handles a `PUT`, `POST`, `PATCH` or `DELETE` of a key.
 pub(super) async fn handle_write(
     web: &HttpFrontend,
     principal: &Principal,
@@ -113,18 +113,18 @@ pub(super) async fn handle_write(
         sloppy: query.sloppy,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
     };
-    // Clients send a content type with any body, so the other kinds ignore it.
+    // HTTP clients add a content type to any body, so other kinds of write ignore it rather than fail.
     if operand == Operand::TypedValue {
         spec.content_type =
             header_text(headers, &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
     }
-    // The lease keeps the body's memory reserved until the node has answered.
+    // The lease keeps the body's memory reserved until the node has responded.
     let (body, _lease) = receive(web, principal, headers, body).await?;
     spec.value = (operand.is_value() || !body.is_empty()).then_some(body);
     execute_write(web, principal, spec).await
 }
 
-/// Only a `POST` may name its kind. A proxy may repeat any other method on another node by itself.
+/// Determines the kind of write. Only `POST` accepts `op`, because proxies may retry other methods.
 fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKind, HttpError> {
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
@@ -143,7 +143,7 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     }
 }
 
-/// Only its content type says what the body of a `PATCH` means (RFC 5789).
+/// Requires the merge patch content type, since that defines the meaning of a `PATCH` body (RFC 5789).
 fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
     let given =
         header_text(headers, &header::CONTENT_TYPE)?.and_then(|text| text.split(';').next());

@@ -1,8 +1,8 @@
-//! A write as an HTTP client states it, and its translation into a request to the node.
+//! Validates the inputs of an HTTP write, and translates them into a request to the node.
 //!
-//! A single request and an operation of a batch only fill in a [`WriteSpec`], so both mean the same. A new
-//! kind of write is a variant of [`WriteKind`] with its row in [`WriteKind::shape`]. The node decides whether
-//! a bucket takes the write.
+//! Single requests and batch operations both fill in a [`WriteSpec`], so they behave identically. To add a
+//! kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::shape`]. The node decides whether
+//! a bucket accepts the write.
 
 use bytes::Bytes;
 use quorate_client::{Context, OpId, raw};
@@ -50,7 +50,7 @@ pub(super) enum Operand {
 
 /// How a kind of write is translated.
 pub(super) struct WriteShape {
-    /// Begins the error for an input that this kind does not take.
+    /// The start of the error message for an input that this kind of write does not accept.
     error_prefix: &'static str,
     update: UpdateKind,
     pub(super) operand: Operand,
@@ -90,10 +90,10 @@ impl Operand {
     }
 }
 
-/// What a client says of the key's present state. It may give one of these, besides the empty context.
+/// The client's expectation of the key's state. At most one field may be set, ignoring an empty context.
 #[derive(Default)]
 pub(super) struct Precondition<'a> {
-    /// The causal context. That of a read which found no key is empty.
+    /// The causal context; empty if the client's read found no key.
     pub(super) context: Option<&'a str>,
     pub(super) if_match: Option<&'a str>,
     pub(super) if_absent: bool,
@@ -144,7 +144,7 @@ pub(super) struct WriteSpec<'a> {
     pub(super) keeps_ttl: bool,
     pub(super) precondition: Precondition<'a>,
     pub(super) blind: bool,
-    /// Without one, the node makes the operation id.
+    /// The client's operation id. If `None`, the node assigns one.
     pub(super) op_id: Option<&'a str>,
     pub(super) retry: bool,
     pub(super) w: Option<u8>,
@@ -155,7 +155,7 @@ pub(super) struct WriteSpec<'a> {
 }
 
 impl WriteSpec<'_> {
-    /// Checks the inputs, and builds the request. `find_bucket` takes the name of the bucket.
+    /// Validates the inputs, and builds the request. `find_bucket` looks up a bucket by name.
     pub(super) fn into_request(
         self,
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
@@ -164,13 +164,13 @@ impl WriteSpec<'_> {
         let shape = self.kind.shape();
         let precondition = &self.precondition;
         let (context, mut condition) = precondition.parse()?;
-        // In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that
-        // there is none. Otherwise, a caller that has lost its context would write unconditionally.
+        // In a strong bucket, a context acts as a condition, and the empty context requires the key to be
+        // absent. Otherwise, a caller that has lost its context would write unconditionally.
         let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
         let bucket = has_empty_context
             .then(|| find_bucket(self.bucket))
             .flatten();
-        // The request may queue for a while, and the bucket may be replaced meanwhile.
+        // Pin the bucket's id, because the bucket may be replaced while the request is queued.
         let guard = bucket
             .as_ref()
             .map(|bucket| WriteGuard::BucketId(bucket.id.0));
@@ -229,7 +229,7 @@ impl WriteSpec<'_> {
         })
     }
 
-    /// Refuses the inputs that this write would ignore.
+    /// Rejects the inputs that this write would ignore.
     fn check_inputs(&self) -> Result<(), ErrorBody> {
         let WriteShape {
             error_prefix,
@@ -279,7 +279,7 @@ pub(super) struct NodeRequest {
     pub(super) request: Request,
     /// True if a conflict has the status 412.
     pub(super) is_conditional: bool,
-    /// True for a delete that does not say which values it removes.
+    /// True for a delete without a context or condition, which must first read the key.
     needs_read: bool,
 }
 
@@ -292,7 +292,7 @@ impl NodeRequest {
         }
     }
 
-    /// Returns the request, ready to be sent. After an error, nothing was applied.
+    /// Returns the request, after fetching the context if a delete needs one. On error, nothing was applied.
     pub(super) async fn prepare_request(
         mut self,
         web: &HttpFrontend,
@@ -308,7 +308,7 @@ impl NodeRequest {
     }
 }
 
-/// Reads the key, and gives the delete the context of that read. The read's time is taken off its timeout.
+/// Reads the key to obtain the delete's context. The time spent is deducted from the delete's timeout.
 async fn fetch_delete_context(
     web: &HttpFrontend,
     principal: &Principal,
@@ -334,7 +334,7 @@ async fn fetch_delete_context(
     };
     let took_ms = u32::try_from(began.elapsed().as_millis()).unwrap_or(u32::MAX);
     delete.timeout_ms = delete.timeout_ms.saturating_sub(took_ms).max(1);
-    // Only strong keys have a `version`. A context would be a condition there.
+    // A `version` indicates a strong key, where a context would make the delete conditional.
     if seen.version.is_some() {
         delete.guard = bucket.map(|bucket| WriteGuard::BucketId(bucket.id.0));
         return Ok(());
@@ -345,8 +345,7 @@ async fn fetch_delete_context(
         return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
             .not_applied()
             .with_advice(
-                "Read the key, and pass the \
-             same context to every attempt",
+                "Read the key, and pass the same context to every attempt",
             ));
     }
     delete.context = seen.context;

@@ -23,8 +23,8 @@ pub(super) struct WriteTimeout<S> {
     max_wait: Duration,
     timer: Pin<Box<Sleep>>,
     handle: Arc<ConnectionHandle>,
-    /// Marks the connection as busy while the other side accepts no data. The end of its user's access ends
-    /// the wait, so that a slow reader does not keep its answer.
+    /// Set while the client accepts no data: marks the connection as busy, and watches for the user's token
+    /// to become invalid, so that a slow reader cannot keep receiving after that.
     stalled: Option<(BusyGuard, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 

@@ -65,27 +65,27 @@ impl MemoryBudget {
         self.total
     }
 
-    /// Returns the total divided by `parts`, but at most `max`.
+    /// Returns the total budget divided by `parts`, capped at `max`.
     fn fraction(self, parts: usize, max: usize) -> usize {
         (self.total / parts).min(max)
     }
 
-    /// The most bytes of clients' writes, from their arrival to their answer.
+    /// The memory limit for clients' writes, from their arrival to their response.
     pub(crate) fn request_bytes(self) -> usize {
         self.fraction(32, 128 * MIB)
     }
 
-    /// The most bytes of answers, from the start of their request until the client has them.
+    /// The memory limit for responses, from the start of their request until the client has them.
     pub(crate) fn response_bytes(self) -> usize {
         self.fraction(16, 256 * MIB)
     }
 
-    /// The most bytes of messages that wait to be sent, for all peers together.
+    /// The memory limit for messages that wait to be sent, for all peers together.
     pub(crate) fn peer_queue_bytes(self) -> usize {
         self.fraction(8, 256 * MIB)
     }
 
-    /// The most bytes of records that the threads which read the store hold. They are part of the reserve.
+    /// The limit on record bytes held by the reader threads. Comes out of the reserve.
     pub(crate) fn read_bytes(self) -> usize {
         self.fraction(32, 512 * MIB)
     }
@@ -94,8 +94,8 @@ impl MemoryBudget {
         self.fraction(256 * KIB, 8_192)
     }
 
-    /// At this limit, connections may outgrow the reserve. So `memory_monitor.rs` stops them earlier
-    /// if the rest of the budget is in use.
+    /// The HTTP connection limit. This many could exceed the reserve, so `memory_monitor.rs` stops admitting
+    /// them earlier if the rest of the budget is in use.
     pub(crate) fn http_connections(self) -> usize {
         self.fraction(48 * KIB, 65_536)
     }
@@ -104,36 +104,36 @@ impl MemoryBudget {
         self.fraction(128 * KIB, 10_000)
     }
 
-    /// The most bytes of Redis subscriptions. They are part of the reserve, as are the next two shares.
+    /// The memory limit for Redis subscriptions. Like both pub/sub limits below, it comes out of the reserve.
     pub(crate) fn subscription_bytes(self) -> usize {
         self.fraction(64, 64 * MIB)
     }
 
-    /// The most bytes of published messages that Redis subscribers have not read.
+    /// The memory limit for published messages that Redis subscribers have not read.
     pub(crate) fn pubsub_backlog_bytes(self) -> usize {
         self.fraction(32, 128 * MIB)
     }
 
-    /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
-    /// arrival.
+    /// The memory limit for pub/sub messages queued for peers. The same limit applies separately to messages
+    /// received from peers.
     pub(crate) fn pubsub_relay_bytes(self) -> usize {
         self.fraction(64, 64 * MIB)
     }
 
-    /// The most bytes of Redis pipelines whose clients do not read their replies yet. They are part of the
+    /// The memory limit for Redis pipelines whose clients do not read their replies yet. They are part of the
     /// reserve.
     pub(crate) fn pipeline_bytes(self) -> usize {
         self.fraction(8, 1_024 * MIB)
     }
 
-    /// The most bytes that a client may send ahead on its connection, while this many are open.
+    /// The QUIC receive window of a client in bytes, given the number of open `connections`.
     pub(crate) fn client_window(self, connections: usize) -> usize {
-        // A power of two seldom changes when clients come and go.
+        // Round down to a power of two, so that the window rarely changes with the number of clients.
         let fraction = self.total / 64 / connections.max(1);
         1 << fraction.clamp(32 * KIB, 16 * MIB).ilog2()
     }
 
-    /// The most bytes that a peer may send ahead, while this many are connected.
+    /// The QUIC receive window of a peer in bytes, given the number of connected `peers`.
     pub(crate) fn peer_window(self, peers: usize) -> usize {
         (self.total / 32 / peers.max(1)).clamp(MIB, 16 * MIB)
     }
@@ -146,12 +146,12 @@ impl MemoryBudget {
         self.fraction(32, 64 * MIB)
     }
 
-    /// The most bytes of both caches together.
+    /// The combined size of the block cache and the record cache.
     fn cache_bytes(self) -> usize {
         // A quarter is for connections, reads, the index of hints, and memory that the allocator keeps.
         let reserve = FIXED_OVERHEAD_BYTES + self.total / 4;
-        // The queues for the peers and the store are full at different times: a coordinator waits for
-        // the slower one.
+        // The peer queues are not added, because they and the store's queue fill at different times: a
+        // coordinator waits for whichever is slower.
         let queues = self.request_bytes() + self.response_bytes() + self.store_queue_bytes();
         self.total - reserve - queues - MEMTABLES * self.memtable_bytes()
     }
@@ -159,7 +159,7 @@ impl MemoryBudget {
     /// The store's part of the caches. The core's cache of records gets the rest.
     fn block_cache_bytes(self) -> usize {
         match self.engine {
-            // A hit in the cache of records needs no other thread, so that cache gets more.
+            // Favour the record cache, because a hit there avoids the handoff to a reader thread.
             EngineKind::Fjall => self.cache_bytes() / 4,
             // This block cache also holds the indexes and filters, which grow with the data.
             EngineKind::RocksDb => self.cache_bytes() / 2,
@@ -171,8 +171,8 @@ impl MemoryBudget {
         let defaults = Limits::default();
         Limits {
             requests_max: self.fraction(64 * KIB, defaults.requests_max),
-            // The server paces requests by their expected size. This limit holds if it is mistaken.
-            // Only writes get the last quarter, and their bytes are in the pool of requests already.
+            // A backstop in case the server's size estimates are wrong. Its last quarter is reserved for
+            // writes, whose bytes the request pool already counts.
             request_bytes_max: (2 * self.request_bytes() + self.response_bytes()) / 3 * 4,
             replica_keys_max: self.fraction(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),

@@ -1,14 +1,13 @@
-//! Counts the bytes that buffers hold, or permits, and makes tasks wait while there are too many:
-//! backpressure.
+//! Pools that account for buffer bytes or permits, and apply backpressure by making tasks wait when full.
 //!
-//! A pool that is not full grants any size. So the largest value always passes, and a pool exceeds its
-//! size by at most one lease, unless a caller charges it without waiting.
+//! A pool that is not full grants a lease of any size, so even the largest value makes progress. A pool thus
+//! exceeds its size by at most one lease, unless a caller charges it without waiting.
 //!
 //! # Fair shares
 //!
-//! A user alone may fill a pool. But against the others, each user counts with at most half of it. So a
-//! second user gets the other half at once, and the first gets nothing more until both fit. Meanwhile the
-//! pool holds up to one and a half times its size. That spares us from taking back what is in use.
+//! A single user may fill a pool, but other users see that usage capped at half of the pool. A second user
+//! therefore gets the other half immediately, and the first gets no more until the total fits again.
+//! Meanwhile the pool holds up to 1.5 times its size, which avoids revoking leases.
 
 use std::sync::{
     Arc, Mutex, Weak,
@@ -27,11 +26,11 @@ pub(crate) const SMALL_LEASE_BYTES: usize = 16 << 10;
 /// does not make the send queues to the others drop their messages.
 const SUB_POOL_FLOOR_BYTES: usize = 512 << 10;
 
-/// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
-/// Otherwise a long queue would move by only one task a round, however many permits are free.
+/// How many tasks of one user may acquire a permit per scheduler round, in a pool with many permits.
+/// Otherwise a long queue would advance by one task per round, however many permits are free.
 const PERMIT_WAKEUPS: usize = 64;
 
-/// A number of bytes that buffers share.
+/// A byte budget that is shared by many buffers.
 #[derive(Debug)]
 pub(crate) struct BytePool {
     max: usize,
@@ -41,7 +40,7 @@ pub(crate) struct BytePool {
     parent: Parent,
     /// The shares that are in use, by the name of their user.
     shares: Mutex<FxHashMap<Box<str>, Weak<Self>>>,
-    /// Held by the first `wakeups_max` waiting tasks. The semaphore is fair, so tasks get their bytes in order.
+    /// Held by the first `wakeups_max` waiting tasks. The semaphore is fair, so tasks are served in order.
     wait_queue: Semaphore,
     wakeups_max: usize,
     freed: Notify,
@@ -59,7 +58,7 @@ enum Parent {
 #[derive(Debug)]
 pub(crate) struct Permits(Arc<BytePool>);
 
-/// One of the [`Permits`]. Dropping it returns it.
+/// A permit from [`Permits`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _lease: ByteLease,
@@ -75,12 +74,12 @@ impl Permits {
         Self(BytePool::with_parent(count, Parent::None, wakeups_max))
     }
 
-    /// Returns a semaphore that never grants more than `limit`, although fair shares may overdraw its size.
+    /// Creates a semaphore of two thirds of `limit`, so that overdrawn fair shares stay within `limit`.
     pub(crate) fn with_hard_limit(limit: usize) -> Self {
         Self::new(limit / 3 * 2)
     }
 
-    /// Waits behind the earlier tasks of the same user. Cancel-safe.
+    /// Acquires a permit, queueing behind the earlier tasks of the same user. Cancel-safe.
     pub(crate) async fn acquire(&self, user: &str) -> Permit {
         Permit {
             _lease: self.0.user_share(user).reserve(1).await,
@@ -100,7 +99,7 @@ impl Permits {
     }
 }
 
-/// Bytes of a pool. Dropping the lease returns them.
+/// Bytes reserved in a [`BytePool`], released on drop.
 #[derive(Debug)]
 pub(crate) struct ByteLease {
     pool: Arc<BytePool>,
@@ -112,8 +111,7 @@ impl BytePool {
         Self::with_parent(max, Parent::None, 1)
     }
 
-    /// Returns a sub-pool for one connection or purpose, which may use one of this many `divisor` of this
-    /// pool.
+    /// Returns a sub-pool for one connection or purpose, which may use `1 / divisor` of this pool.
     pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
         Self::with_parent(
             self.max / divisor,
@@ -136,7 +134,7 @@ impl BytePool {
         };
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
-            // Without spare room, each new share would cause another sweep.
+            // Leave spare capacity, or each new share would cause another sweep.
             let live = shares.len();
             shares.reserve(live);
         }
@@ -166,7 +164,7 @@ impl BytePool {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The bytes that count against `max`: all but those that other users have borrowed.
+    /// The bytes that count against `max`: the total, less other users' usage beyond half of the pool.
     fn counted_bytes(&self) -> usize {
         let (pool, own) = match &self.parent {
             Parent::UserShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
@@ -180,7 +178,7 @@ impl BytePool {
         used.saturating_sub(self.max / 2).cast_signed()
     }
 
-    /// The pool or share of which this is a part.
+    /// Returns the parent if this is a sub-pool.
     fn parent_of_sub_pool(&self) -> Option<&Self> {
         match &self.parent {
             Parent::SubPoolOf(whole) => Some(whole),
@@ -188,7 +186,7 @@ impl BytePool {
         }
     }
 
-    /// The pool of which this is a share, or else itself.
+    /// Returns the parent if this is a user's share, and otherwise `self`.
     fn shared_pool(&self) -> &Self {
         match &self.parent {
             Parent::UserShareOf(whole) => whole,
@@ -202,8 +200,8 @@ impl BytePool {
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
-    /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
-    /// times with those that other users have borrowed.
+    /// True if [`charge`](Self::charge) has overdrawn the node's pool to twice its size, or to three times
+    /// its size including other users' usage beyond their fair share.
     pub(crate) fn is_exhausted(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
         2 * pool.max <= pool.counted_bytes() || 3 * pool.max <= pool.shared_pool().used()
@@ -229,7 +227,7 @@ impl BytePool {
     async fn await_turn(&self) -> impl Send + Sized {
         let turn = self.wait_queue.acquire().await;
         loop {
-            // Made before the check, so that it misses no release.
+            // Register before the check, so that no release is missed.
             let freed = self.shared_pool().freed.notified();
             if self.counted_bytes() < self.max {
                 return turn;
@@ -272,7 +270,7 @@ impl BytePool {
             }
         }
         if change < 0 && self.max <= before {
-            // Only the first tasks of each user wait here.
+            // Waking all is cheap, because only the head of each user's queue waits on `freed`.
             self.freed.notify_waiters();
         }
     }
@@ -289,10 +287,10 @@ impl ByteLease {
         self.pool.adjust_used(bytes.cast_signed());
     }
 
-    /// Makes the lease cover the bytes that have `arrived` of a request of `length` bytes. Cancel-safe.
+    /// Grows the lease to cover the first `arrived` bytes of a request of `length` bytes. Cancel-safe.
     ///
-    /// Requests that each waited for their next bytes would block each other. So once half of the pool is in
-    /// use, this waits for all the rest.
+    /// Partly received requests could deadlock if each waited for its next bytes. So once half of the pool is
+    /// in use, this reserves the whole remainder of the request.
     pub(crate) async fn grow_to_cover(&mut self, arrived: usize, length: usize) {
         if !self.try_grow_to_cover(arrived) {
             let mut rest = self.pool.reserve(length.max(arrived) - self.bytes).await;
@@ -300,7 +298,7 @@ impl ByteLease {
         }
     }
 
-    /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false where that would reserve the rest.
+    /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false instead of reserving the remainder.
     pub(crate) fn try_grow_to_cover(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
         let has_capacity = more == 0 || self.pool.counted_bytes() + more < self.pool.max / 2;
@@ -321,7 +319,7 @@ impl ByteLease {
         may_grow
     }
 
-    /// Returns the same data. The lease ends when the last slice of that data is dropped.
+    /// Ties the lease to `data`, so that it is released when the last slice of the result is dropped.
     pub(crate) fn attach_to_bytes(self, data: Bytes) -> Bytes {
         Bytes::from_owner(LeasedBytes { data, _lease: self })
     }

@@ -1,6 +1,6 @@
-//! Estimates the size of an answer before its request starts, from recent answers of the same kind.
+//! Estimates the size of a response before its request starts, from recent responses of the same kind.
 //!
-//! Each bucket has one estimate for gets, one for pages, and one for writes, whose answers hold a merged
+//! Each bucket has one estimate for gets, one for pages, and one for writes, whose responses hold a merged
 //! document or the values of concurrent writers. So large values in one bucket do not slow down the requests
 //! for another.
 
@@ -13,14 +13,14 @@ use bytes::Bytes;
 use quorate_wire::{KeyItem, KeysRequest, QueryItem, Request, Response, UpdateKind, Version};
 use rustc_hash::FxBuildHasher;
 
-/// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
+/// The size of each hash table of estimates. Buckets that collide share one estimate.
 const BUCKET_SLOTS: usize = 1_024;
-/// The estimate for gets in a bucket that has shown no value yet. It is high, so that they begin slowly.
+/// The initial estimate for reads. It is high, so that concurrency starts low while sizes are unknown.
 const INITIAL_ESTIMATE: usize = 1 << 20;
-/// The estimate for a get of all conflicts. It fills the smallest pool for answers without exhausting it.
+/// The estimate for a get of all conflicts. It fills the smallest pool for responses without exhausting it.
 const ALL_CONFLICTS_ESTIMATE: usize = 32 << 20;
-/// An estimate is the mean of about this many values, while it falls and while it rises. An estimate that
-/// is too low costs memory, and one that is too high only some concurrency.
+/// The moving average's window when it falls and when it rises. It rises faster because an underestimate
+/// costs memory, while an overestimate only reduces concurrency.
 const SAMPLES_FALLING: usize = 16;
 const SAMPLES_RISING: usize = 4;
 /// The encoded size of a version without its value and content type.
@@ -31,8 +31,7 @@ const VERSION_BYTES: usize = 128;
 pub(crate) struct BucketSlot(usize);
 
 impl BucketSlot {
-    /// Returns `None` for the requests of operators, which need no memory for values, and for those that
-    /// mostly wait.
+    /// Returns `None` for admin requests, which need no memory for values, and for long polls and feeds.
     pub(crate) fn for_request(request: &Request) -> Option<Self> {
         let bucket = match request {
             Request::Get(get) => &get.bucket,
@@ -55,7 +54,7 @@ impl BucketSlot {
     }
 }
 
-/// The mean bytes of the values in recent answers, for each bucket.
+/// The mean bytes of the values in recent responses, for each bucket.
 #[derive(Debug)]
 pub(crate) struct ResponseSizes {
     reads: Vec<AtomicUsize>,
@@ -73,7 +72,7 @@ impl ResponseSizes {
         }
     }
 
-    /// Returns the probable size of a request's answer. A put also shows what later gets will find.
+    /// Returns the estimated response size in bytes. A put's value size also updates the estimate for gets.
     pub(crate) fn estimate(&self, request: &Request) -> usize {
         let Some(BucketSlot(slot)) = BucketSlot::for_request(request) else {
             return 0;
@@ -100,8 +99,8 @@ impl ResponseSizes {
         means[slot].load(Ordering::Relaxed)
     }
 
-    /// Lowers the estimates of a bucket whose request was refused. Without an answer to learn from, they
-    /// would stay too high, and small answers would go on waiting for memory.
+    /// Lowers the estimates of a bucket whose request was rejected. Rejections provide no samples, so the
+    /// estimates would otherwise stay too high, and small reads would keep waiting for memory.
     pub(crate) fn lower_estimates(&self, bucket: Option<BucketSlot>) {
         if let Some(BucketSlot(slot)) = bucket {
             add_sample(&self.reads[slot], 0);
@@ -110,7 +109,7 @@ impl ResponseSizes {
         }
     }
 
-    /// Learns from the answer to a request in this bucket.
+    /// Updates the bucket's estimate with the size of a response.
     pub(crate) fn record_response(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {
             add_sample(&self.reads[slot], total_value_bytes(&got.siblings));
@@ -124,7 +123,7 @@ impl ResponseSizes {
     }
 }
 
-/// Concurrent calls may lose a sample, which does no harm.
+/// Updates a moving average. Concurrent calls may lose a sample, which is harmless.
 fn add_sample(mean: &AtomicUsize, bytes: usize) {
     let before = mean.load(Ordering::Relaxed);
     let samples = if before < bytes {
@@ -162,7 +161,7 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
     }
 }
 
-/// The total size of these versions, without the metadata of the first, which any response has room for.
+/// The total size of these versions, excluding the first one's metadata, which fits into any response.
 fn total_value_bytes(siblings: &[Version]) -> usize {
     let metadata = siblings.iter().skip(1).map(|version| {
         VERSION_BYTES

@@ -1,4 +1,4 @@
-//! The addresses that HTTP and Redis clients are told, so that they find all nodes from one.
+//! The addresses advertised to HTTP and Redis clients, which let them discover all nodes from one.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 pub(crate) struct OwnAddress {
     /// The address of the listening socket.
     pub(crate) bound: SocketAddr,
-    /// The host that clients are told. An IPv6 address has no brackets.
+    /// The host advertised to clients. An IPv6 address has no brackets.
     pub(crate) host: String,
     /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
     /// look for this node on their own machines.
@@ -15,8 +15,7 @@ pub(crate) struct OwnAddress {
 }
 
 impl OwnAddress {
-    /// `advertised` is the `HOST:DEFAULT_PORT` at which other nodes reach this one. Its host stands in for a socket
-    /// that listens on every address.
+    /// `advertised` is this node's `HOST:PORT` for peers. Its host is used if `bound` is a wildcard address.
     pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
         let host = if bound.ip().is_unspecified() {
             host_of(advertised).to_owned()
@@ -40,7 +39,7 @@ impl OwnAddress {
     }
 }
 
-/// Returns the host of `HOST` or `HOST:DEFAULT_PORT`. An IPv6 address loses its brackets.
+/// Returns the host of `HOST` or `HOST:PORT`. An IPv6 address loses its brackets.
 pub(crate) fn host_of(address: &str) -> &str {
     let split = match address.strip_prefix('[') {
         Some(rest) => rest.split_once(']'),
@@ -49,7 +48,7 @@ pub(crate) fn host_of(address: &str) -> &str {
     split.map_or(address, |(host, _)| host)
 }
 
-/// Whether `HOST` or `HOST:DEFAULT_PORT` means the machine of whoever uses it.
+/// Whether `HOST` or `HOST:PORT` is `localhost` or a loopback IP address.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host_of(address);
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())

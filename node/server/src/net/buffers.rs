@@ -1,9 +1,9 @@
-//! The memory of requests, answers and messages on their way, shared by QUIC, HTTP and Redis.
+//! The memory pools for requests, responses and messages in transit, shared by QUIC, HTTP and Redis.
 //!
-//! The size of a write is known before it arrives. The size of an answer is not, so a request reserves an
+//! The size of a write is known before it arrives. The size of a response is not, so a request reserves an
 //! estimate before it starts. Requests wait while their pool is full, which is backpressure on their
-//! clients. If the estimate was much too low, the large answers are refused. A write has been applied by
-//! then, so its answer only loses its values.
+//! clients. If the estimate was much too low, the large responses are rejected. A write has been applied by
+//! then, so its response only loses its values.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
 
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
 pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
-/// An answer up to this size is never refused: the refusal would save nothing.
+/// A response up to this size is never rejected: the rejection would save nothing.
 pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
@@ -36,7 +36,7 @@ pub(crate) struct Buffers {
     pub(crate) peers: Arc<BytePool>,
     pub(crate) pubsub_relay: Arc<BytePool>,
     pub(crate) reads: Arc<BytePool>,
-    /// The streams of QUIC clients beyond the first of each. Each may buffer a small frame.
+    /// Permits for each QUIC client's streams beyond its first, because each may buffer a small frame.
     pub(crate) stream_permits: Permits,
     pub(crate) response_sizes: ResponseSizes,
 }
@@ -55,8 +55,8 @@ impl Buffers {
         }
     }
 
-    /// Calls [`shorten_response`] if `pool` has no room for a response, or if it would exceed the `bytes_max` of
-    /// its connection.
+    /// Calls [`shorten_response`] if `pool` is exhausted, or the response exceeds the connection's
+    /// `bytes_max`.
     pub(crate) fn fit_response(
         pool: &BytePool,
         response: &mut Response,
@@ -68,7 +68,7 @@ impl Buffers {
         }
     }
 
-    /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
+    /// Charges `data`, unless it is tiny, to the user's response pool until its last slice is dropped.
     pub(crate) fn charge_bytes(&self, user: &str, data: Bytes) -> Bytes {
         if data.len() <= TINY_RESPONSE_BYTES {
             return data;
@@ -108,7 +108,7 @@ impl Buffers {
         Ok(self.charge_response(user, response, metrics))
     }
 
-    /// Counts the values of an answer in the user's pool. Shortens the answer if that has no room.
+    /// Charges a response's values to the user's pool. Shortens the response if the pool is exhausted.
     pub(crate) fn charge_response(
         &self,
         user: &str,
@@ -123,7 +123,7 @@ impl Buffers {
         | Response::Written(WriteReply { siblings, .. }) = &mut response
         {
             for sibling in siblings {
-                // The conflicts live as long as the value.
+                // The value's lease also covers the conflicts, which have the same lifetime.
                 let bytes = sibling.value_bytes();
                 if let Some(value) = sibling.value.take_if(|_| TINY_RESPONSE_BYTES < bytes) {
                     sibling.value = Some(pool.charge(bytes).attach_to_bytes(value));
@@ -177,7 +177,7 @@ pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
         Request::Keys(keys) => &mut keys.timeout_ms,
         Request::Query(query) => &mut query.timeout_ms,
         Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,
-        // The node queues waiters by itself, and operators must get through an overload.
+        // The node queues waiters itself, and admin requests must work during an overload.
         Request::Wait(_)
         | Request::Feed(_)
         | Request::Explain(_)
@@ -191,13 +191,13 @@ pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
     Some(timeout_ms)
 }
 
-/// Counts a request that is refused for lack of memory, and returns its error.
+/// Counts a request that is rejected for lack of memory, and returns its error.
 pub(crate) fn reject_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
     metrics.count_rejected(limit);
     overloaded(limit)
 }
 
-/// Returns the error for a request that a limit has refused.
+/// Returns the error for a request that a limit has rejected.
 pub(crate) fn overloaded(limit: Limit) -> ErrorBody {
     let message = format!("limit {limit} is reached on this node");
     ErrorBody::overloaded(limit, message).not_applied()

@@ -1,4 +1,4 @@
-//! Turns frames into the node's inputs, and its answers into frames.
+//! Turns frames into the node's inputs, and its responses into frames.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,21 +11,21 @@ use super::{
 };
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
-/// A client's requests wait while it holds one of this many parts of the memory for answers.
+/// A client's requests wait once it holds `1 / RESPONSE_POOL_PARTS` of the response pool.
 pub(crate) const RESPONSE_POOL_PARTS: usize = 4;
-/// Answers that are larger than expected may fill this many parts. So a client that does not read leaves
-/// room for others.
+/// How many of those parts one client may fill if its responses are larger than estimated. A client that
+/// stops reading thus cannot starve the others.
 const CLIENT_PARTS_MAX: usize = RESPONSE_POOL_PARTS - 1;
 
-/// Requests of one client that start together. Each holds a reference until it is answered.
+/// Requests of one client that start together. Each holds a reference until its response is queued.
 pub(crate) struct ClientBatch {
     pub(crate) send_queue: Arc<SendQueue>,
-    /// The memory for the answers, and for the requests.
+    /// The leases in the response pool and the request pool, in that order.
     pub(crate) leases: Option<[ByteLease; 2]>,
 }
 
 impl ClientBatch {
-    /// Shortens a response for which the connection has no room.
+    /// Shortens a response that exceeds the connection's available memory.
     ///
     /// A client of protocol 1 cannot tell that something was omitted. It would lose its session's context, or
     /// back up a document without all conflicts, so it gets a complete response or an error.
@@ -45,8 +45,8 @@ impl ClientBatch {
         );
     }
 
-    /// Returns the size of the largest answer that the connection may still take. A connection within
-    /// its part of the memory takes any, and no other gets beyond `CLIENT_PARTS_MAX` parts.
+    /// Returns the size limit for the connection's next response. It is unlimited while the connection is
+    /// within its sub-pool; beyond that, the total is capped at `CLIENT_PARTS_MAX` times the sub-pool.
     pub(crate) fn response_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
@@ -77,7 +77,7 @@ pub(crate) fn cancel_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
     cancels.map(|(at, frame)| (frame.id, at)).collect()
 }
 
-/// Removes the requests that a later frame cancels. They are neither started nor answered.
+/// Removes the requests that a later frame cancels. They are not started, and get no response.
 pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
     let cancelled = cancel_positions(frames);
     let mut at = 0;
@@ -90,7 +90,7 @@ pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
 /// Sends a response to a client. If the response is too large for a frame, sends an error instead.
 pub(crate) fn send_response(send_queue: &SendQueue, frame: u64, response: &Response) {
     match send_queue.push(|buffer| response.append_to(buffer, frame)) {
-        // The client has disconnected.
+        // These errors mean that the client has disconnected.
         Ok(()) | Err(PushError::Closed | PushError::Full) => {}
         Err(PushError::Encode(error)) => {
             let text = format!("the response does not fit into a frame: {error}");
@@ -116,7 +116,7 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
 pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
     batch::decode_frame(frame).unwrap_or_else(|error| {
         let count = metrics.undecodable_messages.inc() + 1;
-        // A peer may send thousands a second.
+        // Log at powers of two only, because a peer may send thousands per second.
         if count.is_power_of_two() {
             tracing::warn!(kind = frame.kind, %error, count, "dropped an undecodable message from a peer");
         }

@@ -15,9 +15,9 @@ use tokio::time::timeout;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest time for which a large request may arrive, while it occupies memory.
+/// The time limit for receiving a large request, which occupies memory meanwhile.
 pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
-/// The maximum number of chunks read from a stream at once. Each is about a packet.
+/// The maximum number of chunks per read from a stream. Each is about one packet.
 const CHUNKS_MAX: usize = 64;
 
 /// Converts a connection's close code to QUIC's integer type.
@@ -64,7 +64,7 @@ pub(crate) enum HandshakeError {
     OlderRelease(String, ClusterVersion),
     #[error("the first message is not a handshake")]
     NoHello,
-    #[error("the peer refused the connection: {0}")]
+    #[error("the peer rejected the connection: {0}")]
     Rejected(String),
 }
 
@@ -89,7 +89,7 @@ impl FrameStream {
         self.reader.allow_responses();
     }
 
-    /// Accepts restore requests of the same size.
+    /// Accepts restore requests as large as messages between nodes.
     pub(crate) const fn allow_restore_frame_size(&mut self) {
         self.reader.allow_restores();
     }
@@ -150,7 +150,7 @@ impl FrameStream {
         Ok(!frames.is_empty())
     }
 
-    /// Waits for further bytes, and counts them. `None` if the stream ends between two frames.
+    /// Reads more data, and returns its length. `None` if the stream ends between two frames.
     async fn read(&mut self) -> Result<Option<usize>, ReceiveError> {
         match self.stream.read_chunks(&mut self.chunks).await? {
             Some(count) => {
@@ -201,8 +201,8 @@ impl FrameStream {
         }
     }
 
-    /// Answers the hello of the connecting side with `reply`, and returns that hello. If the two sides are
-    /// incompatible, tells the other side why. The other side must support the cluster version `oldest`.
+    /// Receives the connecting side's hello, responds with `reply`, and returns the hello. Sends an error
+    /// instead if the other side is incompatible, or does not support the cluster version `oldest`.
     pub(crate) async fn receive_hello(
         &mut self,
         send: &mut SendStream,
@@ -233,7 +233,7 @@ impl FrameStream {
                 Ok(hello)
             }
             Err(error) => {
-                let text = format!("node {} refused the connection: {error}", reply.node);
+                let text = format!("node {} rejected the connection: {error}", reply.node);
                 let body = ErrorBody::new(ErrorCode::Denied, text);
                 let mut out = BytesMut::new();
                 if Response::Error(body).append_to(&mut out, frame.id).is_ok() {

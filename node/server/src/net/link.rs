@@ -8,8 +8,8 @@
 //! again: the protocols tolerate any loss, and old messages would only delay new ones. The link does not
 //! decide whether the peer is alive.
 //!
-//! Failed links take turns to try again. On an overloaded machine, all their handshakes at once would time
-//! out again, and keep it overloaded for good.
+//! Only a few failed links redial concurrently. On an overloaded machine, simultaneous handshakes would all
+//! time out again, and sustain the overload indefinitely.
 
 use std::{
     net::SocketAddr,
@@ -49,21 +49,20 @@ use crate::{
 
 /// The size of the send queue for control messages, which are small and few.
 const CONTROL_BYTES_MAX: usize = 4 << 20;
-/// The send queues for requests and for background copies may each fill this part of the memory for all
-/// peers. So one slow peer leaves room for the others. If it fills its send queue, requests use other
-/// replicas.
+/// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_DIVISOR` of its pool, so that one slow peer
+/// cannot starve the others. If a peer's queue is full, requests use other replicas.
 const SEND_QUEUE_DIVISOR: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
 const LARGE_MESSAGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How many links of a node may try again at once, after a handshake that has timed out.
+/// How many links of a node may redial concurrently after a handshake timeout.
 pub(crate) const REDIALS_MAX: usize = 4;
 /// A connection is closed after one to two of these intervals without a message.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3);
-/// How long operators are shown a failure to connect. A link that is not needed again never corrects it.
+/// How long a connection error is reported. It must expire, because an unused link never reconnects.
 const CONNECT_ERROR_TTL: Duration = Duration::from_secs(30);
-/// How long data waits for a connection. A dead peer must not fill the memory of all links.
+/// How long queued data waits for a connection, so that a dead peer cannot fill the shared pool.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outgoing connection to one peer, with its send queues.
@@ -79,8 +78,8 @@ pub(crate) struct Link {
     control: SendQueue,
     data: SendQueue,
     bulk: SendQueue,
-    /// Messages that Redis clients have published. With a stream and memory of their own, they stay in
-    /// order whatever their size, and take no room from replication.
+    /// Redis pub/sub messages. A separate stream and pool keep them in order regardless of their size, and
+    /// prevent them from taking memory from replication.
     pubsub: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
@@ -88,7 +87,7 @@ pub(crate) struct Link {
     last_peer_address: Mutex<Option<SocketAddr>>,
     /// When and why the last attempt to connect failed.
     last_error: Mutex<Option<(Instant, ConnectCause, String)>>,
-    /// True if there was a message to send since the link has last looked.
+    /// True if a message was queued since the link's task last cleared this flag.
     is_used: AtomicBool,
     /// Notified when `is_used` becomes true.
     became_used: Notify,
@@ -97,7 +96,7 @@ pub(crate) struct Link {
     recheck_requested: Notify,
     /// Notified when the peer says that this node was removed from the ring.
     removal_notice: Notify,
-    /// Gets the reason whenever the peer refuses this process as a clone.
+    /// Receives the reason whenever the peer rejects this process as a clone.
     duplicate_notice: watch::Sender<String>,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
@@ -225,7 +224,7 @@ impl Link {
         self.replaced.cancel();
     }
 
-    /// Waits until `replace` is called.
+    /// Waits until [`mark_replaced`](Self::mark_replaced) is called.
     pub(crate) async fn until_replaced(&self) {
         self.replaced.cancelled().await;
     }
@@ -281,8 +280,7 @@ impl Link {
         }
     }
 
-    /// Sends a published message. Drops it unless the send queue [has room](SendQueue::wait_for_capacity) in
-    /// time.
+    /// Sends a pub/sub message. Drops it if [`SendQueue::wait_for_capacity`] fails.
     pub(crate) async fn publish(
         &self,
         message: &Message,
@@ -291,8 +289,7 @@ impl Link {
     ) {
         self.mark_used();
         let send_queue = &self.pubsub;
-        // Not `offer`: another publisher may fill the send queue meanwhile, and that must not cost this
-        // message.
+        // Not `try_push`, which would drop this message if another publisher has refilled the queue.
         let pushed = if send_queue.wait_for_capacity(max_wait).await {
             send_queue.push(|buffer| wire::append(message, buffer))
         } else {
@@ -354,7 +351,7 @@ impl Link {
         (at.elapsed() < CONNECT_ERROR_TTL).then(|| (self.name.clone(), *cause, why.clone()))
     }
 
-    /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
+    /// The certificate that the peer last presented, even if it was rejected or the connection has ended.
     pub(crate) fn peer_certificate(&self) -> Option<Arc<User>> {
         self.peer
             .lock()
@@ -370,7 +367,7 @@ impl Link {
             .unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
-    /// Tries a failed link again at once, because the peer has just connected to this node.
+    /// Retries a failed link immediately, because the peer has just connected to this node.
     pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
         from.set_ip(from.ip().to_canonical());
         *self
@@ -403,7 +400,7 @@ impl Link {
         let mut has_timed_out = false;
         loop {
             self.until_used().await;
-            // A peer that has just connected to us will answer, so its link needs no turn.
+            // A peer that has just connected to us is responsive, so its link needs no redial permit.
             let permit = tokio::select! {
                 biased;
                 () = self.peer_connected.notified(), if has_timed_out => None,
@@ -492,7 +489,7 @@ impl Link {
         endpoint: &Endpoint,
         peer: PeerHello,
     ) -> Result<(Connection, (quinn::SendStream, FrameStream)), DialError> {
-        // While DNS is down, this is the only way to find a peer that is new or has moved.
+        // Fall back to the peer's source address: without DNS, nothing else finds a new or moved peer.
         let last_peer_address = *self
             .last_peer_address
             .lock()
@@ -518,7 +515,7 @@ impl Link {
         };
         let timed_out = async {
             sleep(QUEUE_TIMEOUT).await;
-            // Control messages have memory of their own. Without them, a slow handshake would be in vain.
+            // Keep the control queue, which has its own pool, so that a slow handshake still delivers it.
             for send_queue in [&self.data, &self.bulk, &self.pubsub] {
                 send_queue.close();
             }
@@ -550,8 +547,8 @@ impl Link {
             self.check_for_duplicate(&connection);
             return Some("no streams".to_owned());
         };
-        // Control messages go first, and published ones last. Priorities are strict, so requests and
-        // transfers have the same, and take turns. Otherwise a full link would stop every rebuild.
+        // Control messages go first, and pub/sub last. Priorities are strict, so data and bulk share one
+        // level and alternate. Otherwise, a saturated link would starve every rebuild.
         let _ = control.set_priority(2);
         let _ = data.set_priority(1);
         let _ = bulk.set_priority(1);
@@ -600,7 +597,7 @@ impl Link {
         }
     }
 
-    /// Call this only if the peer's certificate is accepted, because a refusal as a clone stops this node.
+    /// Call this only if the peer's certificate is accepted, because a rejection as a clone stops this node.
     fn check_for_duplicate(&self, connection: &Connection) {
         if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::DUPLICATE)
@@ -611,14 +608,14 @@ impl Link {
         }
     }
 
-    /// Waits until the peer next refuses this process as a clone, and returns its reason.
+    /// Waits until the peer next rejects this process as a clone, and returns its reason.
     pub(crate) async fn until_duplicate_notice(&self) -> String {
         // This cannot fail, because the link owns the sender.
         let _ = self.duplicate_notice.subscribe().changed().await;
         self.duplicate_notice.borrow().clone()
     }
 
-    /// The `HOST:DEFAULT_PORT` that this link dials.
+    /// The `HOST:PORT` that this link dials.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }

@@ -17,11 +17,12 @@ use crate::access::{Connections, Port};
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
 pub(crate) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most connections that wait to be accepted. The system may allow fewer (`net.core.somaxconn`).
+/// The maximum number of connections that wait to be accepted. The system may allow fewer
+/// (`net.core.somaxconn`).
 pub(crate) const BACKLOG: u16 = u16::MAX;
 
-/// The most unsent bytes that the system takes for a connection. By default it takes megabytes, and then no
-/// more for so long that a client that reads slowly looks like one that has stopped.
+/// The limit on a socket's unsent bytes in the kernel. With the default of megabytes, writes block for so
+/// long that a slow reader is indistinguishable from a stalled one.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 128 << 10;
 
@@ -59,7 +60,7 @@ pub(crate) async fn accept(
         connections.wait_for_socket(port).await;
         match listener.accept().await {
             Ok((stream, address)) => {
-                // Answers are written at once; Nagle's algorithm would only add latency.
+                // Responses are written whole, so Nagle's algorithm would only add latency.
                 let _ = stream.set_nodelay(true);
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
@@ -68,7 +69,7 @@ pub(crate) async fn accept(
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                // Trying again at once would be a busy loop.
+                // Retrying immediately would be a busy loop.
                 sleep(Duration::from_millis(100)).await;
             }
         }

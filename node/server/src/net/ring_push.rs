@@ -2,7 +2,7 @@
 //!
 //! A client with an old ring sends requests to the wrong nodes, which costs a hop each, and it
 //! would learn of the change only by polling. The ring is sent on the stream that carries the
-//! answers, under id 0, which no request has. Delivery is not guaranteed: a client that does not
+//! responses, under id 0, which no request has. Delivery is not guaranteed: a client that does not
 //! keep up misses a ring, and gets the next one, or asks when it reconnects.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -23,7 +23,7 @@ impl ConnectedClients {
         // Remove disconnected clients whenever the list would have to grow.
         if send_queues.len() == send_queues.capacity() {
             send_queues.retain(|send_queue| send_queue.strong_count() > 0);
-            // Without spare room, each new client would cause another sweep.
+            // Leave spare capacity, or each new client would cause another sweep.
             let live = send_queues.len();
             send_queues.reserve(live);
         }

@@ -1,8 +1,8 @@
 //! A send queue is a buffer of outgoing frames for one QUIC stream.
 //!
-//! Senders encode frames directly into the buffer. One writer takes what has gathered, and passes it to the
-//! stream in chunks. A chunk counts towards the send queue's pool until the other side has acknowledged it.
-//! The caller decides what a full pool means.
+//! Senders encode frames directly into the buffer. A single writer task passes the accumulated bytes to the
+//! stream in chunks. A chunk counts against the queue's pool until the receiver has acknowledged it. The
+//! caller decides how to handle a full pool.
 
 use std::{
     collections::VecDeque,
@@ -19,10 +19,8 @@ use tokio::{sync::Notify, time::timeout};
 use super::frames::STALL_TIMEOUT;
 use crate::memory::pool::BytePool;
 
-/// The first size of a chunk.
 const INITIAL_CHUNK_BYTES: usize = 4 << 10;
-/// A chunk of this size takes no further frame. So memory returns piece by piece, and growing a chunk
-/// copies little.
+/// A chunk is closed at this size, so that memory is released incrementally and reallocations stay small.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// A send queue: encoded frames that wait to be written to one QUIC stream.
@@ -43,11 +41,11 @@ struct SendQueueState {
     /// The large frames, which live until the other side has acknowledged them.
     large_frames: Vec<Weak<Bytes>>,
     is_open: bool,
-    /// True from a wait for room that timed out until the queue is half empty.
+    /// Set when a wait for capacity times out, and cleared when the queue is half empty.
     is_stalled: bool,
 }
 
-/// A large frame, which its send queue can still see while the stream has it.
+/// A large frame, shared so that the send queue can detect duplicates while the stream holds it.
 struct SharedFrame(Arc<Bytes>);
 
 impl AsRef<[u8]> for SharedFrame {
@@ -56,7 +54,7 @@ impl AsRef<[u8]> for SharedFrame {
     }
 }
 
-/// Why a frame was refused.
+/// Why a frame was rejected.
 #[derive(Debug)]
 pub(crate) enum PushError {
     /// No QUIC stream is attached to the buffer.
@@ -91,8 +89,8 @@ impl SendQueue {
         self.state.lock().expect("a panic ends the process")
     }
 
-    /// Returns whether the queue has room, after waiting at most `max_wait` for that. Once a wait has timed
-    /// out, returns false at once until the queue is half empty, so a stall delays senders only once.
+    /// Waits at most `max_wait` for free capacity, and returns whether there is any. After a timeout, fails
+    /// immediately until the queue is half empty, so that a stall delays senders only once.
     pub(crate) async fn wait_for_capacity(&self, max_wait: impl FnOnce() -> Duration) -> bool {
         let pool = &self.pool;
         if self.state().is_stalled {
@@ -109,13 +107,13 @@ impl SendQueue {
         if max_wait.is_zero() {
             return false;
         }
-        // The wait also fails if only the send queues to other peers stay full, so look again.
+        // Recheck after a timeout, which may have been caused only by the full queues of other peers.
         let has_capacity = timeout(max_wait, pool.reserve(0)).await.is_ok() || !pool.is_full();
         self.state().is_stalled = !has_capacity;
         has_capacity
     }
 
-    /// Like [`push`](Self::push), but refuses the frames if the send queue's pool is full.
+    /// Like [`push`](Self::push), but rejects the frames if the send queue's pool is full.
     pub(crate) fn try_push(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
@@ -126,8 +124,8 @@ impl SendQueue {
         self.push(encode)
     }
 
-    /// Like [`try_push`](Self::try_push), for one large frame. Skips it if the same frame is still queued.
-    /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the send queue.
+    /// Like [`try_push`](Self::try_push), for one large frame. Skips it if an identical frame is in flight:
+    /// protocols retransmit before a large message arrives, and the copies would fill the queue.
     pub(crate) fn try_push_large(&self, frame: Bytes) -> Result<(), PushError> {
         let mut state = self.state();
         if !state.is_open {
@@ -196,7 +194,7 @@ impl SendQueue {
         }
     }
 
-    /// Discards the buffered frames, and refuses further frames until there is a stream again.
+    /// Discards the buffered frames, and rejects further frames until there is a stream again.
     pub(crate) fn close(&self) {
         *self.state() = SendQueueState::default();
     }

@@ -1,7 +1,7 @@
-//! The log target `audit`: who has changed the cluster, and who was refused.
+//! The audit log (log target `audit`), which records administrative actions and denied requests.
 //!
 //! Every text is cut to a maximum length, and logged as a quoted field, so that nobody can forge a line.
-//! Refusals are warnings, whose rate is limited for each user. Callers pass no token, key or value.
+//! Rejections are warnings, whose rate is limited for each user. Callers pass no token, key or value.
 
 use std::{
     collections::BTreeMap,
@@ -21,23 +21,23 @@ use quorate_wire::{
 
 pub(crate) const LOG_TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
-/// How many refusals of one user are logged in a period.
+/// How many rejections of one user are logged in a period.
 const REJECTIONS_MAX: u32 = 100;
 const REJECTIONS_PERIOD: Duration = Duration::from_mins(1);
-/// The most users with an allowance of their own. Further ones share that of unauthenticated clients.
+/// The maximum number of per-user quotas. Further users share the quota of unauthenticated clients.
 const USERS_MAX: usize = 1_024;
-/// The time between two reports of one user's suppressed refusals.
+/// The time between two reports of one user's suppressed rejections.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// The allowances by user name; `None` stands for all unauthenticated clients.
+/// The log quotas by user name; `None` stands for all unauthenticated clients.
 static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RejectionLogQuota>> = Mutex::new(BTreeMap::new());
 
-/// Counts the refusals of one user in one period.
+/// Counts the rejections of one user in one period.
 struct RejectionLogQuota {
     began: Instant,
     logged: u32,
     last_report: Instant,
-    /// The refusals without a line since `last_report`.
+    /// The number of rejections that were not logged since `last_report`.
     suppressed: u64,
 }
 
@@ -45,7 +45,7 @@ tokio::task_local! {
     static ADDRESS: SocketAddr;
 }
 
-/// Runs the task of a connection. All that it writes to the audit log gets the address of the other side.
+/// Runs a connection's task so that all its audit log entries carry the client's address.
 pub(crate) fn with_remote_address<F: Future>(
     mut address: SocketAddr,
     task: F,
@@ -75,7 +75,7 @@ fn truncate(text: &str) -> &str {
 /// Describes a request. Leaves out cursors and ids of records, because they contain keys.
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "all other actions show as they are"
+    reason = "all other actions use their Debug output"
 )]
 fn describe(request: &Request) -> String {
     match request {
@@ -119,13 +119,13 @@ fn describe(request: &Request) -> String {
     }
 }
 
-/// An action in progress. It is logged when it is dropped, so a client cannot hide it by leaving.
+/// An audited action in progress. It is logged on drop, so a client cannot hide it by disconnecting.
 pub(crate) struct AuditEntry {
     principal: Principal,
     address: Option<SocketAddr>,
     action: String,
     outcome: Option<String>,
-    /// True for a revocation whose sender accepts that it locks itself out.
+    /// True for a revocation that is allowed to revoke the sender's own credential.
     may_revoke_sender: bool,
 }
 
@@ -140,7 +140,7 @@ impl AuditEntry {
         }
     }
 
-    /// Begins the entry of an admin request. Logs a refusal instead if `access` does not allow the request.
+    /// Begins the entry of an admin request. Logs a rejection instead if `access` does not allow the request.
     pub(crate) fn begin_for_request(
         access: &AccessTable,
         principal: &Principal,
@@ -151,13 +151,13 @@ impl AuditEntry {
             log_rejection(Some(principal), &describe(request), &error.message);
             return None;
         }
-        // The dashboard and `quorate top` repeat these two all the time, which would bury all other lines.
+        // Skip the requests that the dashboard and `quorate top` poll, which would flood the log.
         let is_monitoring = matches!(
             request,
             Request::Maintenance(request)
                 if matches!(request.action, MaintenanceRequest::Top | MaintenanceRequest::Slow { .. })
         );
-        // So would a restore, which sends a request for each key.
+        // Also skip restores, which send a request per key.
         let is_frequent =
             is_monitoring || matches!(request, Request::Restore(_) | Request::WriteBatch(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
@@ -204,7 +204,7 @@ impl Drop for AuditEntry {
     }
 }
 
-/// Counts a refusal. Returns true if it is within its user's allowance.
+/// Counts a rejection. Returns true if it is within its user's log quota.
 fn may_log_rejection(principal: Option<&Principal>) -> bool {
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     let mut user = principal.map(|principal| principal.name.clone());
@@ -227,7 +227,7 @@ fn may_log_rejection(principal: Option<&Principal>) -> bool {
     has_capacity
 }
 
-/// Logs how many refusals got no line, and renews the allowances whose period is over.
+/// Logs the numbers of suppressed rejections, and resets the quotas whose period has ended.
 pub(crate) fn report_suppressed() {
     let now = Instant::now();
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -242,7 +242,7 @@ pub(crate) fn report_suppressed() {
     });
 }
 
-/// Logs a refusal. `principal` is `None` without an authentic credential.
+/// Logs a rejection. `principal` is `None` without an authentic credential.
 pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &str) {
     if may_log_rejection(principal) {
         tracing::warn!(
@@ -257,7 +257,7 @@ pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &s
     }
 }
 
-/// Logs that a credential has lost so many connections from one host. `address` is that of one of them.
+/// Logs that a credential's `connections` from one host were logged out. `address` belongs to one of them.
 pub(crate) fn log_access_ended(
     principal: &Principal,
     address: SocketAddr,

@@ -51,7 +51,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         }
         Event::Rejected { limit } => {
             metrics.count_limit_reached(*limit);
-            tracing::debug!(%limit, "refused");
+            tracing::debug!(%limit, "rejected");
         }
         Event::ClocksCorrected { ahead_ms } => {
             metrics.clocks_corrected.inc();
@@ -134,7 +134,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the others are told where this is called"
+    reason = "the caller reports the other events"
 )]
 fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
@@ -203,7 +203,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the others are none of its business"
+    reason = "the caller reports the other events"
 )]
 fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
@@ -230,7 +230,7 @@ fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the others are none of its business"
+    reason = "the caller reports the other events"
 )]
 fn report_identity(event: &Event, metrics: &Metrics) {
     match event {
@@ -261,9 +261,8 @@ fn report_identity(event: &Event, metrics: &Metrics) {
     }
 }
 
-/// Logs and counts the events of garbage collection, including the reasons why tombstones cannot be
-/// collected yet.
-#[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
+/// Logs and counts garbage collection events, including the reasons why tombstones cannot be purged yet.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the rest")]
 fn report_gc(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::GarbageCollected {

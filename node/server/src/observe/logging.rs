@@ -7,8 +7,8 @@
 //! closed terminal or a stopped reader costs log lines, and nothing else. Warnings and errors that
 //! repeat are limited, so that the log itself does not fill the disk.
 //!
-//! `tracing-appender` would not do: its flush prints to standard output when its queue is full, which
-//! blocks the exit of a node whose two outputs are the same stalled pipe.
+//! `tracing-appender` is unsuitable: its flush prints to standard output when its queue is full, which blocks
+//! the exit of a node whose standard output and error are the same stalled pipe.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -69,7 +69,7 @@ impl io::Write for LogQueue {
     }
 }
 
-/// Rate-limits warnings and errors. The storage engine, for example, logs every read of a damaged block.
+/// Rate-limits warnings and errors. The storage engine, for example, logs every read of a corrupt block.
 #[derive(Default)]
 struct RateLimiter(Mutex<HashMap<Identifier, RateWindow>>);
 
@@ -181,8 +181,8 @@ pub fn flush() {
     }
 }
 
-/// Makes every panic, and so every failed assertion, abort the process after a line that no filter hides.
-/// Nothing unwinds: no other thread gets a poisoned lock, and the node does not go on without a task.
+/// Makes every panic log a line that bypasses the filter, and abort the process. Nothing unwinds, so no
+/// thread sees a poisoned lock, and the node never continues with a dead task.
 pub(crate) fn abort_on_panic() {
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();

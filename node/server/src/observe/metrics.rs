@@ -170,7 +170,7 @@ pub(crate) struct GaugeSnapshot {
     pub(crate) epoch: u64,
     /// The numbers of members that are up, suspect and down, in this order.
     pub(crate) members: [usize; 3],
-    /// The number of members that have stopped answering this node.
+    /// The number of members that have stopped responding to this node.
     pub(crate) unreachable: usize,
     pub(crate) uptime: Duration,
     /// The total time that the node's state machine has spent processing inputs.
@@ -181,7 +181,7 @@ pub(crate) struct GaugeSnapshot {
     pub(crate) disk_free: u64,
     /// The share of the node's time that background work may use, in thousandths.
     pub(crate) background_share: u32,
-    /// The number of damaged records that have been repaired.
+    /// The number of corrupt records that have been repaired.
     pub(crate) repaired_records: u64,
     /// The time that each background job has used.
     pub(crate) job_times: Vec<(&'static str, Duration)>,
@@ -361,14 +361,13 @@ impl Metrics {
         self.read_repairs[usize::from(blocking)].inc();
     }
 
-    /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
+    /// Counts a request rejected before it reached the node, both by limit and in the dashboard's errors.
     pub(crate) fn count_rejected(&self, limit: Limit) {
         self.count_limit_reached(limit);
         self.load.count_error(ErrorCode::Overloaded);
     }
 
-    /// Counts only the limit. If a client gets an error for it,
-    /// [`count_served`](Self::count_served) counts that.
+    /// Counts that a limit was reached. [`count_served`](Self::count_served) counts any resulting error.
     pub(crate) fn count_limit_reached(&self, limit: Limit) {
         self.rejections
             .get_or_create(&[("limit", limit.as_str())])
@@ -442,7 +441,7 @@ impl Metrics {
         self.disk_free
             .set(i64::try_from(now.disk_free).unwrap_or(i64::MAX));
         let mut out = String::new();
-        text::encode(&mut out, &self.registry).expect("a string takes everything");
+        text::encode(&mut out, &self.registry).expect("writing to a String cannot fail");
         out
     }
 }

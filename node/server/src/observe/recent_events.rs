@@ -65,7 +65,7 @@ impl Default for RecentEvents {
 }
 
 impl RecentEvents {
-    /// Adds an entry for an event, if operators want to know of its kind.
+    /// Records an event, unless its kind is not shown to operators.
     pub(crate) fn record(
         &self,
         event: &Event,
@@ -109,7 +109,7 @@ impl RecentEvents {
     }
 }
 
-/// Returns what all repetitions of an event have in common: everything but their `count`.
+/// Returns the key that identifies repetitions of an event: its JSON without `count`.
 fn dedup_key(json: &Value) -> String {
     let mut common = json.clone();
     common["count"] = Value::Null;
@@ -120,7 +120,7 @@ fn to_json(event: &Event, names: &NameResolver<'_>) -> Option<Value> {
     let name = names.node;
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "an event is told only if somebody thought that people want to know of it"
+        reason = "only the listed events are of interest to operators"
     )]
     Some(match event {
         Event::Membership(Membership::Changed(update)) => {

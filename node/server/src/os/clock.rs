@@ -5,7 +5,7 @@ use std::time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH};
 use quorate_core::effect::api::Moment;
 use quorate_gossip::Instant;
 
-/// Ticks are this late, so that a slow clock does not see the same period end twice.
+/// Ticks are delayed by this much, so that a slow wall clock does not trigger twice for one period.
 const TICK_DELAY_MS: u64 = 20;
 
 /// Returns the time from `now_ms` until just after the next multiple of `period`, which is at least 1 ms.

@@ -64,7 +64,7 @@ fn write_metric(out: &mut String, name: &str, kind: &str, suffix: &str, value: &
     let _ = writeln!(out, "# TYPE {name} {kind}\n{name}{suffix} {value}");
 }
 
-/// The time that this process has computed in user mode, and in the kernel.
+/// Returns this process's user and system CPU time.
 pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
     let (user, system) = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
     let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);

@@ -1,7 +1,7 @@
-//! A timer that wakes no thread at a deadline that was postponed.
+//! Timers that avoid a spurious wake-up when their deadline is postponed.
 //!
-//! Tokio postpones a timer lazily: it wakes at the old deadline, and only then files the timer again. That
-//! suits a busy node. But an idle one would wake for the timeout of each message that was answered in time.
+//! Tokio postpones a timer lazily: it wakes at the old deadline, and only then reschedules the timer. That
+//! suits a busy node, but an idle node would wake for the obsolete timeout of every acknowledged message.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use std::{
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::time::{Sleep, sleep_until};
 
-/// A busy connection postpones its timer a little with every packet. Up to this much, that stays lazy.
+/// Postponements up to this long stay lazy, because a busy connection makes one with every packet.
 const LAZY_RESET_MAX: Duration = Duration::from_millis(50);
 
 /// Gives a timer another deadline. The caller must poll it again afterwards.

@@ -41,16 +41,16 @@ use crate::{
 
 /// With this many handshakes in progress, new clients must first prove their address.
 const HANDSHAKES_BEFORE_RETRY: usize = 64;
-/// The most connections, and the most bytes of their packets, that wait to be accepted.
+/// The maximum number of connections, and the most bytes of their packets, that wait to be accepted.
 const INCOMING_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
-/// A client's next large frame waits while those that are arriving fill this part of the memory for requests.
+/// One client's partly received frames may use `1 / PARTIAL_FRAMES_DIVISOR` of the request pool.
 const PARTIAL_FRAMES_DIVISOR: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
 /// An admin who has revoked itself keeps its connection for this time, to learn which nodes have confirmed.
-/// The node refuses its new requests meanwhile.
+/// The node rejects its new requests meanwhile.
 const SELF_REVOCATION_GRACE: Duration = Duration::from_secs(3);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
@@ -80,7 +80,7 @@ pub(crate) struct QuicAcceptor {
     pub(crate) stop: CancellationToken,
 }
 
-/// Why a connection was refused.
+/// Why a connection was rejected.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
     #[error(transparent)]
@@ -117,7 +117,7 @@ impl QuicAcceptor {
                 return;
             };
             let connections = &self.host.connections;
-            // This comes first, so that forged addresses neither fill the port nor evict anybody.
+            // Validate the address first, so that spoofed packets neither fill the port nor evict others.
             let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated_count(Port::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
@@ -126,7 +126,7 @@ impl QuicAcceptor {
             }
             if !connections.make_room_for_handshake(incoming.remote_address()) {
                 self.host.metrics.count_limit_reached(Limit::Connections);
-                // A refusal would be final. After silence, a client sends its packet again.
+                // Drop the packet, so that the client retransmits it. A rejection would be final.
                 incoming.ignore();
                 continue;
             }
@@ -161,15 +161,15 @@ impl QuicAcceptor {
         };
         match outcome {
             Ok(()) => {}
-            // Not a problem: clients dial several addresses at once, and drop all but the first that answers.
-            // A certificate that this node refuses is a transport error, but so is a stale packet.
+            // Harmless: clients dial several addresses concurrently, and keep only the first to respond. Of
+            // the transport errors, audit only rejected certificates, and not stale packets.
             Err(AcceptError::Connection(why))
                 if !(matches!(why, quinn::ConnectionError::TransportError(_))
                     && join::is_certificate_error(&why)) =>
             {
                 tracing::debug!(%address, %why, "connection lost");
             }
-            Err(AcceptError::HandshakeTimeout) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::HandshakeTimeout) => tracing::debug!(%address, "handshake timed out"),
             Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(rejection) => {
                 audit::log_rejection(
@@ -292,7 +292,7 @@ impl QuicAcceptor {
         let Some(link) = link.filter(|link| link.is_to_node(&user.principal.name) && id != self.me)
         else {
             self.reject_peer(connection, id);
-            // A joining node dials every second until it is staged. The audit log has its requests to join.
+            // Do not audit this: a joining node dials every second, and its join requests are audited.
             if self.host.is_pending_member(id) {
                 return Ok(());
             }
@@ -308,7 +308,7 @@ impl QuicAcceptor {
             );
             return Err(rejection.into());
         }
-        // Another member may have stopped a clone meanwhile, whose messages are still in the buffers.
+        // Discard buffered messages: the peer may be a clone that another member has just stopped.
         if connection.close_reason().is_some() {
             return Ok(());
         }
@@ -320,7 +320,7 @@ impl QuicAcceptor {
         // The admission may have replaced the link with one to a new address.
         let link = self.host.link_to(id).unwrap_or(link);
         link.set_peer_version(supported);
-        // The peer may have connected just before the cluster version rose. Its heartbeats prompt the check.
+        // The cluster version may rise after the handshake, so recheck it at each heartbeat.
         let is_outdated =
             || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
         link.reconnect_now(connection.remote_address());
@@ -356,7 +356,7 @@ impl QuicAcceptor {
     }
 
     fn reject_peer(&self, connection: &Connection, peer: NodeId) {
-        // A removed node asks for the configuration next, and a barred one could not answer.
+        // `REMOVED` makes the peer request the configuration, which an unadmitted node cannot serve.
         let code = if self.host.is_removed(peer) && !self.host.is_unadmitted() {
             close::REMOVED
         } else {

@@ -2,7 +2,7 @@
 //!
 //! A clone has the certificate and the data of the original, and looks like a node that has moved. So before
 //! this node reads any message of a new process, it dials the addresses at which it has known that peer. If a
-//! different process responds, the new one is refused. A restart at the same address needs no such probe.
+//! different process responds, the new one is rejected. A restart at the same address needs no such probe.
 //! If none responds, the new process must wait until gossip no longer sees the old one through other members.
 
 use std::{
@@ -50,7 +50,7 @@ pub(super) enum PeerRejection {
 }
 
 impl PeerRejection {
-    /// Returns the close code, which makes the refused process either stop or retry.
+    /// Returns the close code, which makes the rejected process either stop or retry.
     pub(super) const fn close_code(&self) -> u32 {
         match self {
             Self::Duplicate(..) => close::DUPLICATE,
@@ -96,11 +96,11 @@ impl PeerProcesses {
         if is_new && admitted.is_none_or(|admitted| admitted.address != caller.address) {
             let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
             let mut addresses = found.unwrap_or_default();
-            // Otherwise the remaining addresses may just be unused ones of the caller's own host.
+            // If the caller has not moved, the remaining addresses may be unused ones of its own host.
             let has_moved = admitted.is_some()
                 || !(addresses.is_empty() || addresses.contains(&caller.address));
             addresses.retain(|address| *address != caller.address);
-            // The name of a pod may already lead to the clone, so the last socket address comes first.
+            // A pod's DNS name may already resolve to the clone, so probe the last known address first.
             if let Some(admitted) = admitted {
                 addresses.retain(|address| *address != admitted.address);
                 addresses.insert(0, admitted.address);
@@ -156,7 +156,7 @@ impl PeerProcesses {
         host.check_user(&User::from_connection(&connection).ok()?)
             .ok()?;
         let (mut send, recv) = connection.open_bi().await.ok()?;
-        // With `joins`, the peer does not treat this connection as a link, and does not probe in return.
+        // Pose as a join request, so that the peer neither treats this as a link nor probes in return.
         let hello = Hello {
             is_join_request: true,
             peer: Some(host.peer_hello(name)),
@@ -184,7 +184,7 @@ async fn until_unreachable(may_respond: impl Fn() -> bool) {
     }
 }
 
-/// A socket that listens on IPv6 reports its IPv4 peers with mapped addresses.
+/// Converts an IPv4-mapped address, as reported by an IPv6 socket, to plain IPv4.
 pub(super) const fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

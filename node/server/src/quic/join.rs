@@ -1,7 +1,7 @@
-//! Joins a cluster by asking one of its members, and answers other nodes that ask.
+//! Sends join requests to the members of a cluster, and handles the join requests of other nodes.
 //!
-//! Each request has its own connection, and uses the first stream after the hello. The asked node
-//! decides whether the new node may join; on the new node, `boot` handles the answer.
+//! Each request has its own connection, and uses the first stream after the hello. The receiving member
+//! decides whether the new node may join. On the new node, `boot` handles the response.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,14 +37,14 @@ use crate::{
     observe::audit::{self, AuditEntry},
 };
 
-/// How long a joining node looks for a member that answers.
+/// How long a joining node keeps retrying until a member responds.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node whose store cannot be opened waits for the responses of the members.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
 const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a node asks one member that calls it removed, until it has a configuration that says so too.
+/// How often a node that a member reports as removed requests the configuration that confirms it.
 const REMOVAL_RETRY_EVERY: Duration = Duration::from_secs(2);
 
 /// Asks the members of a cluster to admit this node.
@@ -68,7 +68,7 @@ struct JoinRequest {
 /// The optional status report in a request to join. Release 0.4.0 ignores it.
 #[derive(Serialize, Deserialize)]
 struct JoinStatus {
-    /// A message for operators, if the node's store cannot be opened. It also requests [`JoinResponse::report`].
+    /// The error message, if the node's store cannot be opened. Also requests [`JoinResponse::report`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unopenable: Option<String>,
 }
@@ -117,7 +117,7 @@ impl JoinError {
     }
 }
 
-/// Returns true if either side has refused the other's certificate. TLS alerts are transport errors
+/// Returns true if either side has rejected the other's certificate. TLS alerts are transport errors
 /// with these numbers (RFC 9001, section 4.8).
 pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
     let code = match error {
@@ -169,13 +169,13 @@ impl Joiner {
         Ok(())
     }
 
-    /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
-    /// exist yet. `member` says that this node was a member before.
+    /// Tries the members in turn until one responds. Blocks, because the server's runtime does not exist yet.
+    /// `member` is true if this node was a member before.
     pub(crate) fn join_via_any_member(&self, member: bool) -> Result<JoinResponse, ServeError> {
         self.join_with_check(member, |_| Ok(()))
     }
 
-    /// Like [`Self::join_via_any_member`], but skips the answers in which `check` finds a problem.
+    /// Like [`Self::join_via_any_member`], but skips the responses in which `check` finds a problem.
     pub(crate) fn join_with_check(
         &self,
         member: bool,
@@ -199,7 +199,7 @@ impl Joiner {
                         },
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
-                            // contains the last answers.
+                            // contains the last responses.
                             if !has_logged {
                                 tracing::warn!(%address, %error, "cannot join through this member");
                             }
@@ -220,7 +220,7 @@ impl Joiner {
         })
     }
 
-    /// Returns who has answered at `address`, and its answer.
+    /// Sends a join request to `address`. Returns the responding node's identity and its response.
     async fn request_join(
         &self,
         credentials: &Credentials,
@@ -270,7 +270,7 @@ impl Joiner {
         };
         write_frame(&mut send, kind::JOIN, &request).await?;
         let response = frames.receive_one().await?;
-        connection.close(quic_close_code(close::SHUTDOWN), b"answered");
+        connection.close(quic_close_code(close::SHUTDOWN), b"done");
         endpoint.wait_idle().await;
         match response.kind {
             kind::WELCOME => Ok((member, decode_body(&response.body)?)),
@@ -303,9 +303,9 @@ impl Joiner {
         }
     }
 
-    /// Fetches the configuration from the peer of `link` whenever that says that this node was removed.
-    /// Nodes that were removed together still reach each other. Until they learn of it, they acknowledge
-    /// writes that the cluster never gets. Never returns.
+    /// Fetches the configuration whenever the peer of `link` reports that this node was removed. Nodes that
+    /// were removed together can still reach each other, and until they learn of their removal, they
+    /// acknowledge writes that the cluster never gets. Never returns.
     pub(crate) async fn fetch_config_on_removal(&self, host: &Host, link: &Link) {
         loop {
             let address = link.until_removal_notice().await;
@@ -317,7 +317,7 @@ impl Joiner {
         }
     }
 
-    /// Repeats the request to join, and passes the answer to the node if its sender's name `is_expected`.
+    /// Repeats the request to join, and passes the response to the node if its sender's name `is_expected`.
     async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
@@ -339,7 +339,7 @@ impl Joiner {
     }
 }
 
-/// Answers a node that wants to join. `applicant` is from that node's certificate.
+/// Handles another node's join request. `applicant` comes from that node's certificate.
 pub(crate) async fn on_join_request(
     host: &Host,
     applicant: &Principal,
@@ -380,7 +380,7 @@ pub(crate) async fn on_join_request(
             }
         }
     }
-    // Wait until the joining node has read the answer. Closing the connection earlier would discard it.
+    // Wait until the joining node has read the response. Closing the connection earlier would discard it.
     let _ = send.finish();
     let _ = timeout(HANDSHAKE_TIMEOUT, send.stopped()).await;
     Ok(())

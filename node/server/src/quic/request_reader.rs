@@ -23,8 +23,7 @@ use crate::{
     },
 };
 
-/// A batch takes no further request once it needs this much memory. A batch keeps all its memory until
-/// its last request is answered.
+/// A batch is closed once it needs this much memory, because it holds all of it until its last response.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The receiving side of one stream of a client.
@@ -35,8 +34,8 @@ pub(crate) struct RequestReader {
     pub(crate) send_queue: Arc<SendQueue>,
     /// The user's share of the memory for requests.
     pub(crate) request_pool: Arc<BytePool>,
-    /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
-    /// keeps only a part of the memory for requests.
+    /// Limits the partly received large frames on all streams of the connection, so that a slow sender holds
+    /// only a part of the request pool.
     pub(crate) partial_frames: Arc<BytePool>,
 }
 
@@ -63,7 +62,7 @@ impl RequestReader {
                 StreamEvent::End => return Ok(()),
                 StreamEvent::Frames => None,
                 StreamEvent::LargeHeader(length) => {
-                    // A client that sends a byte now and then must not keep its memory.
+                    // Limit the total time, so that a client cannot hold memory by trickling bytes.
                     let received = timeout(
                         ARRIVAL_TIMEOUT,
                         self.receive_large(&mut stream, length, &mut frames),
@@ -83,19 +82,19 @@ impl RequestReader {
             remove_cancelled(&mut frames);
             let deadline = Instant::now() + MEMORY_WAIT;
             while !frames.is_empty() {
-                // A stream still yields what it had buffered when the node closed its connection.
+                // Discard the frames that were still buffered when the node closed the connection.
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
                     return Ok(());
                 }
                 self.reserve_and_start(&mut frames, large.take(), deadline)
                     .await;
             }
-            // An idle connection keeps no large buffer.
+            // Release a large buffer, in case the connection now goes idle.
             frames.shrink_to(64);
         }
     }
 
-    /// Waits for the memory of the first requests in `frames`, and starts them. Refuses them at the
+    /// Waits for the memory of the first requests in `frames`, and starts them. Rejects them at the
     /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
     async fn reserve_and_start(
         &self,
@@ -127,7 +126,7 @@ impl RequestReader {
         frames.drain(..count);
         let mut limit = Limit::AnswerBytes;
         let reserve = async {
-            // Answers come first, so that a client that does not read keeps no memory for requests.
+            // Reserve response memory first, so that a client that stops reading holds no request memory.
             let responses = self.send_queue.pool.reserve(read).await;
             limit = Limit::RequestBytesInFlight;
             let requests = match large {
@@ -143,7 +142,7 @@ impl RequestReader {
         };
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
-            // The requests of operators pass even if there is no memory.
+            // Reject only data requests; admin requests must work even when memory is exhausted.
             let is_data = |(_, request): &mut (u64, _)| BucketSlot::for_request(request).is_some();
             for (id, request) in requests.extract_if(.., is_data) {
                 buffers
@@ -170,7 +169,7 @@ impl RequestReader {
             return Ok(None);
         };
         let mut lease = self.request_pool.charge(0);
-        // This stands for the bytes that came with the header.
+        // An estimate of the bytes that arrived together with the header.
         let mut arrived = SMALL_LEASE_BYTES;
         while frames.is_empty() {
             if timeout(

@@ -1,7 +1,7 @@
-//! Authorizes Redis commands. The table of commands names the right; the access table says who has it.
+//! Authorizes Redis commands by checking the permission from the command table against the access table.
 //!
-//! Connections share the queues of keys, which act as the node itself. So the session must check each
-//! command before it reaches a queue, or the cache of databases.
+//! Key queues are shared by all connections, and run with the node's own permissions. The session must
+//! therefore check each command before it reaches a queue or the cache of databases.
 
 use std::borrow::Cow;
 
@@ -28,7 +28,7 @@ fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
     }
 }
 
-/// Returns the role that a command needs on the selected database, if it uses that.
+/// Returns the role that a command needs on the selected database, or `None` if it does not use it.
 pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> Option<Role> {
     matches!(
         command.scope,
@@ -37,7 +37,7 @@ pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> O
     .then(|| required_role(command, argv))
 }
 
-/// Refuses a command that the user may not run. `bucket` is that of the selected database.
+/// Rejects a command that the user may not run. `bucket` is that of the selected database.
 pub(super) fn check_command(
     access: &AccessTable,
     user: &Principal,
@@ -64,7 +64,7 @@ pub(super) fn check_command(
         }
         AccessScope::NumSub | AccessScope::Public => check(Resource::Public),
     };
-    // Libraries recognise this error by its first words.
+    // Client libraries match the beginning of this message.
     checked.map_err(|why| {
         Reply::Error(format!(
             "NOPERM User {} has no permissions to run the '{}' command: {why}",
@@ -73,7 +73,7 @@ pub(super) fn check_command(
     })
 }
 
-/// Refuses a channel, or a pattern of channels, that is outside the user's grant.
+/// Rejects a channel, or a pattern of channels, that is outside the user's grant.
 pub(super) fn check_channel(
     access: &AccessTable,
     user: &Principal,
@@ -88,8 +88,8 @@ pub(super) fn check_channel(
 
 /// Returns the part of a channel's name that grants are compared with: the text up to the first colon.
 ///
-/// That also suits a pattern. No name in a grant has a character that is special in a pattern. So a grant
-/// covers the result only if the pattern spells out the granted text, as every matching channel then does.
+/// This is also safe for patterns. Names in grants contain no glob characters, so a grant covers a pattern
+/// only if the pattern begins with the literal granted text, and then so does every matching channel.
 fn channel_prefix(channel: &[u8]) -> Cow<'_, str> {
     let head = &channel[..channel.len().min(BUCKET_NAME_BYTES_MAX + 1)];
     String::from_utf8_lossy(head.split(|byte| *byte == b':').next().unwrap_or(head))

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::net::buffers::reject_for_memory;
 
-/// The most keys of one blocking pop.
+/// The maximum number of keys of one blocking pop.
 const KEYS_MAX: usize = 256;
 
 /// Counts a client as blocked until it is dropped.
@@ -46,7 +46,7 @@ impl Drop for BlockedClientGuard<'_> {
 }
 
 impl RedisSession {
-    /// Runs a blocking pop. It waits only if it `may_wait`: in a transaction it does not.
+    /// Runs a blocking pop. `may_wait` is false inside a transaction, where the pop does not block.
     pub(super) async fn on_blocking_pop(
         &self,
         pop: BlockingPop,
@@ -65,8 +65,8 @@ impl RedisSession {
         keys.iter().try_for_each(|key| check_key(key))?;
         let database = self.selected_database().await?;
         database.kind.check_whole_values(name)?;
-        // Even the first attempt may take long, so the connection must notice from now on that its client
-        // leaves. Yielding lets it see whether that has happened already.
+        // Watch for a disconnect from now on, because even the first attempt may be slow. Yielding lets the
+        // connection notice a disconnect that has already happened.
         let _stall = may_wait.then(|| self.stalls.begin());
         yield_now().await;
         for key in keys {
@@ -82,8 +82,8 @@ impl RedisSession {
         self.wait_and_pop(&database, pop, keys, wait).await
     }
 
-    /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
-    /// for a client that has left by the time when the key has been read.
+    /// Returns the popped element or an error, or `None` if the key is empty. With `may_wait`, pops nothing
+    /// if the client has disconnected by the time the key is read.
     async fn try_pop(
         &self,
         database: &Database,

@@ -1,4 +1,4 @@
-//! The broadcasts that the Redis interfaces of the nodes send each other, and their bytes.
+//! The messages that the nodes' Redis front ends broadcast to each other, and their encoding.
 //!
 //! The first byte names the kind of a broadcast. Numbers are big-endian. A reader drops a broadcast of an
 //! unknown kind.
@@ -13,23 +13,22 @@ const RELEASE_TAG: u8 = 4;
 /// A message that a client has published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PubSubMessage {
-    /// True for `SPUBLISH`, whose channels are apart from those of `PUBLISH`.
+    /// True for `SPUBLISH`, whose channels are separate from those of `PUBLISH`.
     pub(super) is_sharded: bool,
     pub(super) channel: Bytes,
     pub(super) payload: Bytes,
 }
 
-/// A position among the writers of a contended key, as in Lamport's bakery algorithm. The lower ticket goes
-/// first.
+/// A position among the writers of a contended key, as in Lamport's bakery algorithm. The lowest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LockTurn {
-    /// Higher than all numbers that the node had seen when it drew the ticket.
+    /// Higher than any turn number that the node had seen when it claimed this turn.
     pub(super) number: u64,
-    /// A random number, which decides between tickets that were drawn at the same time.
+    /// A random number that orders concurrent claims with the same `number`.
     pub(super) tiebreak: u64,
 }
 
-/// What one node tells the others. Keys are named by a hash: a collision only costs time.
+/// A message to all other nodes. Keys are identified by a hash; a collision only causes extra waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Broadcast {
     Published(PubSubMessage),
@@ -73,7 +72,7 @@ impl Broadcast {
         out.into()
     }
 
-    /// Returns `None` if the bytes are no broadcast that this release knows.
+    /// Returns `None` if the bytes are truncated or of an unknown kind.
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
         let kind = bytes.try_get_u8().ok()?;
         let first = bytes.try_get_u64().ok()?;

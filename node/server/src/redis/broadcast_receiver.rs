@@ -17,7 +17,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let (arrived, mut waiting) = mpsc::unbounded_channel();
     let pool = BytePool::new(frontend.host.buffers.budget.pubsub_relay_bytes());
-    // The host must not keep the front end alive, which keeps the host alive.
+    // A weak reference avoids a cycle between the host and the front end.
     let weak = Arc::downgrade(frontend);
     frontend.host.set_broadcast_handler(move |from, bytes| {
         let Some(frontend) = weak.upgrade() else {
@@ -46,7 +46,7 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let channels = frontend.channels.clone();
     let delivering = async move {
         while let Some((message, _lease)) = waiting.recv().await {
-            // Broadcasts name no user, so the messages of all other nodes share one.
+            // Broadcasts carry no user name, so all remote messages share the quota of the empty name.
             channels.deliver("", message).await;
         }
     };

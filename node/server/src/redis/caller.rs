@@ -15,7 +15,7 @@ pub(super) struct RedisCaller {
     pub(super) user: String,
     /// The user's memory for the replies of scripts, transactions and `KEYS`.
     pub(super) reply_pool: Arc<BytePool>,
-    /// Cancelled when the client has left. Its quick writes still run: a client need not read their replies.
+    /// Cancelled when the client disconnects. Its short writes still run, as clients need not read replies.
     pub(super) disconnected: CancellationToken,
     /// Cancelled when no further command of the connection may run. This also cancels `disconnected`.
     pub(super) aborted: CancellationToken,
@@ -33,14 +33,14 @@ impl RedisCaller {
         }
     }
 
-    /// The identity of the caller's requests. It takes the user's quotas, and may write everything: one
-    /// request may combine the commands of several users, whose sessions have checked them.
+    /// The principal for this caller's requests. It uses the user's quotas, but may write to any bucket: one
+    /// request may combine the commands of several users, which their sessions have already authorized.
     pub(super) fn principal(&self) -> Principal {
         Principal::internal(&self.user, Role::Write)
     }
 }
 
-/// Returns the error for work that was stopped because its client has left.
+/// Returns the error for work that was stopped because its client has disconnected.
 pub(super) fn client_gone_error() -> ErrorBody {
     ErrorBody::new(
         ErrorCode::Overloaded,

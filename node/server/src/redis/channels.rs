@@ -37,21 +37,20 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 const SUBSCRIPTION_BYTES: usize = 512;
 /// Each byte of a pattern counts as this many, because every message is compared with every pattern.
 const PATTERN_WEIGHT: usize = 256;
-/// A shorter pattern counts as this long, which covers its compiled form.
+/// The minimum length charged for a pattern, to cover its compiled form.
 const PATTERN_BYTES_MIN: usize = 10;
-/// One user may use one of this many parts of the node's memory for subscriptions.
+/// One user may use `1 / USER_SHARE_DIVISOR` of the node's memory for subscriptions.
 const USER_SHARE_DIVISOR: usize = 2;
 /// The memory of an unread message, in addition to its channel and payload.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
-/// The most steps of matching (bytes of patterns times bytes of the channel) on a thread that serves
-/// requests.
+/// Matching that costs more than this (pattern bytes times channel bytes) moves to a blocking thread.
 const INLINE_MATCH_STEPS_MAX: usize = 64 << 10;
-/// The fewest threads of which a second user gets one.
+/// Two is the minimum at which fair shares leave a thread for a second user.
 const MATCHING_THREADS: usize = 2;
-/// After this many bytes of messages, a publisher lets the connections of the subscribers run.
+/// A publisher yields to the subscribers' tasks after this many bytes of messages.
 const BURST_BYTES: u64 = 64 << 10;
 
-/// Refuses a name that is too long.
+/// Rejects a name that is too long.
 pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
     let (kind, max) = match topic {
         Topic::Channel | Topic::Shard => ("channel's name", CHANNEL_BYTES_MAX),
@@ -64,7 +63,7 @@ pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
     Ok(())
 }
 
-/// Returns the bytes for which a subscription counts.
+/// Returns the bytes charged for a subscription.
 fn subscription_bytes(topic: Topic, name: &[u8]) -> usize {
     match topic {
         Topic::Channel | Topic::Shard => SUBSCRIPTION_BYTES + name.len(),
@@ -87,7 +86,7 @@ impl Delivery {
     }
 }
 
-/// How far one connection is behind.
+/// The size and age of one subscriber's unread messages.
 struct Backlog {
     bytes: AtomicUsize,
     /// A position at or before the oldest unread message.
@@ -102,7 +101,7 @@ pub(super) struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Returns the reply for the subscriber. Its payload keeps the message until the reply is written.
+    /// Returns the subscriber's reply. The message stays in the backlog until the reply has been written.
     pub(super) fn into_reply(self) -> Reply {
         let Delivery {
             message, pattern, ..
@@ -136,7 +135,7 @@ impl Drop for QueuedMessage {
     }
 }
 
-/// The address of one subscribed connection.
+/// The sending end of one subscribed connection's message queue.
 #[derive(Clone)]
 pub(super) struct Mailbox {
     id: u64,
@@ -155,12 +154,12 @@ struct ChannelTable {
     /// All backlogs, also those of connections that are closing and still hold messages.
     backlogs: Vec<Weak<Backlog>>,
     last_mailbox_id: u64,
-    /// The bytes of all messages that were ever charged to the memory for backlogs.
+    /// The running total of bytes charged to the backlog pool, which measures the age of messages.
     byte_offset: u64,
 }
 
 impl ChannelTable {
-    /// True if a thread that serves requests may match this channel with all patterns.
+    /// True if matching this channel against all patterns is cheap enough for a request thread.
     fn is_cheap_to_match(&self, channel: &[u8]) -> bool {
         self.pattern_bytes * channel.len().max(1) <= INLINE_MATCH_STEPS_MAX
     }
@@ -206,7 +205,7 @@ impl Channels {
         self.subscription_pool.used() == 0
     }
 
-    /// Returns a new mailbox and its receiver. `overflowed` is cancelled if too many stay unread.
+    /// Returns a new mailbox and its receiver. `overflowed` is cancelled if too many messages stay unread.
     pub(super) fn create_mailbox(
         &self,
         overflowed: CancellationToken,
@@ -220,7 +219,7 @@ impl Channels {
         let mut table = self.table();
         if table.backlogs.len() == table.backlogs.capacity() {
             table.backlogs.retain(|backlog| backlog.strong_count() > 0);
-            // Without spare room, each new subscriber would cause another sweep.
+            // Leave spare capacity, or each new subscriber would cause another sweep.
             let live = table.backlogs.len();
             table.backlogs.reserve(live);
         }
@@ -237,8 +236,8 @@ impl Channels {
         )
     }
 
-    /// Subscribes a mailbox to all of these names, or to none. They must be new to it. `total_weight` is the weight
-    /// of its subscriptions, which this call updates.
+    /// Subscribes a mailbox to all `names` atomically. It must not be subscribed to any of them yet. Adds the
+    /// charged bytes to `total_weight`.
     pub(super) fn subscribe(
         &self,
         user: &str,
@@ -296,7 +295,7 @@ impl Channels {
         Ok(())
     }
 
-    /// Ends a subscription of a mailbox, and updates the weight that it has `total_weight`.
+    /// Ends a subscription of a mailbox, and subtracts its charged bytes from `total_weight`.
     pub(super) fn unsubscribe(
         &self,
         mailbox: &Mailbox,
@@ -380,14 +379,14 @@ impl Channels {
             .await
     }
 
-    /// Returns the names that `choose` finds in a `copy` from the table, on a thread that serves no requests.
+    /// Takes a snapshot of the table with `copy`, and filters it with `choose` on a blocking thread.
     async fn filter_off_thread<T: Send + 'static>(
         &self,
         user: &str,
         copy: impl FnOnce(&ChannelTable) -> T + Send,
         choose: impl FnOnce(T) -> Vec<Bytes> + Send + 'static,
     ) -> Vec<Bytes> {
-        // The thread owns the permit, because it goes on if the caller is dropped.
+        // The thread owns the permit, because it keeps running if this future is dropped.
         let permit = self.matcher_permits.acquire(user).await;
         let copied = copy(&self.table());
         let selected = spawn_blocking(move || {
@@ -419,7 +418,7 @@ impl Channels {
                 continue;
             };
             let message = copy.get_or_insert_with(|| {
-                // A slice would keep the publisher's whole buffer alive.
+                // Copy, because a slice would keep the publisher's whole buffer alive.
                 let whole = Bytes::from([&message.channel[..], &message.payload].concat());
                 table.byte_offset += whole.len() as u64;
                 let mut payload = self.backlog_pool.charge(whole.len()).attach_to_bytes(whole);
@@ -474,9 +473,8 @@ impl Channels {
         mailbox.sender.send(queued).is_ok()
     }
 
-    /// Frees half of the memory for backlogs: disconnects all who hold a message that is older than the
-    /// newest half. The size of a backlog would be the wrong measure, because one large message would make a
-    /// good reader the worst.
+    /// Frees half of the backlog pool by disconnecting the subscribers that hold a message older than the
+    /// newest half. Evicting by backlog size instead would penalize a fast reader for one large message.
     fn evict_slow_subscribers(&self, table: &ChannelTable) {
         let recent = table
             .byte_offset
@@ -497,7 +495,7 @@ impl Channels {
         backlog.overflowed.cancel();
     }
 
-    /// Runs `PUBSUB`, which tells about the subscriptions of this node.
+    /// Handles `PUBSUB`, which reports the subscriptions on this node.
     pub(super) async fn on_pubsub(&self, user: &str, args: &[Bytes]) -> Result<Reply, Reply> {
         let (verb, names) = args
             .split_first()

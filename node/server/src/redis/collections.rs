@@ -20,10 +20,10 @@ use super::{
 };
 
 const PAGE_ITEMS: u32 = 1_000;
-/// The most bytes of members and values in the reply to a command that reads a whole collection.
+/// The maximum bytes of members and values in the reply to a command that reads a whole collection.
 const COLLECTION_BYTES_MAX: usize = 16 << 20;
 
-/// The items of one key whose sort keys begin with a prefix, from a cursor on.
+/// Pages through the items of one key whose sort keys have a given prefix.
 struct ItemPager<'a> {
     session: &'a RedisSession,
     request: QueryRequest,
@@ -141,7 +141,7 @@ impl RedisSession {
         }
     }
 
-    /// Returns the key within whose collection a listing has stopped at `cursor`, if it has an item.
+    /// Returns the key of the collection that a listing's `cursor` points into, unless it has no items.
     pub(super) async fn nonempty_key_at_cursor(
         &self,
         database: &Database,
@@ -283,7 +283,7 @@ async fn count_items(mut pages: ItemPager<'_>) -> Result<Reply, Reply> {
     Ok(Reply::count(count))
 }
 
-/// Reads all items, and returns what `convert` makes of each.
+/// Reads all items and maps them with `convert`. Fails beyond `COLLECTION_BYTES_MAX`.
 async fn collect_items<T>(
     mut pages: ItemPager<'_>,
     convert: impl Fn(&QueryItem) -> Result<T, Reply>,

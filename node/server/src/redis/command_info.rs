@@ -1,4 +1,4 @@
-//! Answers `COMMAND`, in the form of Redis 7. Cluster clients and proxies learn from it where the keys of a
+//! Handles `COMMAND`, in the form of Redis 7. Cluster clients and proxies learn from it where the keys of a
 //! command are.
 
 use bytes::Bytes;
@@ -15,13 +15,13 @@ fn map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     )
 }
 
-/// Returns the key specification: the word at which the search for keys begins, and how it goes on.
+/// Returns the Redis key specification: at which argument the keys start, and how to find the others.
 fn key_spec(command: &CommandSpec) -> Option<Reply> {
     let number = |number: i8| Reply::Integer(number.into());
     let (index, kind, spec) = match command.keys {
         KeyPositions::None => return None,
         KeyPositions::Range { last, step } => {
-            // Here a last key that does not count from the end counts from the first key.
+            // In a key specification, a non-negative `lastkey` is relative to the first key.
             let last = if last < 0 { last } else { last - 1 };
             let step = Reply::Integer(step.into());
             let spec = [
@@ -85,7 +85,7 @@ fn describe_command(command: &CommandSpec) -> Reply {
     ])
 }
 
-/// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.
+/// Handles `COMMAND GETKEYS`. Clients match the error messages, so keep their wording.
 fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
     let invalid = || Reply::error("Invalid arguments specified for command");
     let command = find(argv).map_err(|_| invalid())?;
@@ -95,7 +95,7 @@ fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
     Ok(Reply::strings(command.keys_of(argv).ok_or_else(invalid)?))
 }
 
-/// Answers `COMMAND`.
+/// Handles `COMMAND`.
 pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
     let all = || Reply::Array(COMMANDS.iter().map(describe_command).collect());
     let Some((subcommand, operands)) = args.split_first() else {
@@ -105,7 +105,7 @@ pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
     match (&subcommand.to_ascii_lowercase()[..], operands) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
-        // Each description takes a hundred times the memory of its name.
+        // Limit the names, because each description takes about 100 times the memory of its name.
         (b"info", names) if names.len() > 4 * COMMANDS.len() => Err(Reply::error(
             "COMMAND INFO has too many names; without names it describes all commands",
         )),

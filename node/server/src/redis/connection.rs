@@ -105,7 +105,7 @@ pub(super) async fn serve_connection<S>(
             )
             .await;
         drop(ends);
-        // A blocking pop must not take an element that nobody can send.
+        // Stop any blocking pop, because its element could no longer be delivered.
         disconnected.cancel();
     });
     // Biased: once the registry closes the connection, its command is dropped, and no other starts.
@@ -123,7 +123,7 @@ pub(super) async fn serve_connection<S>(
     drop(commands);
     // Let the writer task send the replies to the last commands.
     let _ = input.read_ahead_during(writing).await;
-    // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
+    // Closing a socket with unread bytes resets the connection, and the client may lose the last response.
     let mut unread = input.stream.take(LINGER_BYTES);
     let mut nowhere = sink();
     let linger = timeout(LINGER, copy(&mut unread, &mut nowhere));
@@ -137,11 +137,11 @@ struct CommandReader {
     has_authenticated: bool,
     /// The estimated size of a reply.
     reply_estimate: Arc<AtomicUsize>,
-    /// The bytes of pipelined commands received since the client last had no unanswered ones.
+    /// The bytes of commands received since the pipeline was last drained.
     pipelined_bytes: usize,
     /// The memory of a large command or transaction.
     command_lease: Option<ByteLease>,
-    /// When that began to arrive.
+    /// When the large command or transaction began to arrive.
     receiving_since: Option<Instant>,
 }
 
@@ -157,7 +157,7 @@ impl CommandReader {
         loop {
             loop {
                 match self.parser.next_command() {
-                    // Nobody can fill the memory for pipelines without a token.
+                    // No read-ahead before login, so that anonymous clients cannot fill the pipeline pool.
                     Ok(Some(argv)) if !self.has_authenticated => {
                         self.run_command(argv).await.ok()?;
                         input.pool = frontend
@@ -223,7 +223,7 @@ impl CommandReader {
     }
 }
 
-/// Returns the error that takes the place of the first command which a full node has discarded.
+/// Returns the reply to the first pipelined command that was discarded for lack of memory.
 fn overflow_error(frontend: &RedisFrontend) -> Reply {
     frontend.host.metrics.count_rejected(Limit::RedisPipeline);
     Reply::error(&format!(
@@ -233,7 +233,7 @@ fn overflow_error(frontend: &RedisFrontend) -> Reply {
     ))
 }
 
-/// Counts a large command as memory until it has run. Returns its size.
+/// Charges a large command to the request pool until it has run. Returns its size in bytes.
 fn charge_command(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usize {
     let bytes = argv_bytes(argv);
     if SMALL_LEASE_BYTES < bytes
@@ -259,7 +259,7 @@ async fn reserve_command_memory(
     queued: QueuedBytes,
     lease: &mut Option<ByteLease>,
 ) -> Result<bool, Reply> {
-    // An announced length alone reserves nothing.
+    // Only received bytes trigger a reservation; a declared length does not.
     if parser.buffered_bytes() + queued.total <= SMALL_LEASE_BYTES {
         return Ok(false);
     }
@@ -270,7 +270,7 @@ async fn reserve_command_memory(
     }
     let pool = &frontend.host.buffers.requests.user_share(user);
     let missing = parser.missing_bytes();
-    // One connection leaves room for others, but may always send a value of the largest size.
+    // Limit a connection to half of the pool, but always allow one value of the maximum size.
     let bytes_max = (pool.max() / 2).max(BODY_BYTES_MAX);
     let bytes_max = bytes_max.saturating_sub(queued.total - queued.small_commands);
     let needed = parser.buffered_bytes() + missing + queued.small_commands;
@@ -285,9 +285,9 @@ async fn reserve_command_memory(
     {
         return Ok(true);
     }
-    // Connections that kept their memory while they wait for more would block each other.
+    // Release the lease first: connections that hold memory while waiting for more could deadlock.
     *lease = None;
-    // A command with many words should seldom have to reserve again.
+    // Reserve extra, so that a command with many arguments rarely has to reserve again.
     *lease = reserve_with_timeout(pool, bytes_max.min(needed + (needed - missing) / 2)).await;
     if lease.is_none() {
         frontend
@@ -301,8 +301,8 @@ async fn reserve_command_memory(
     Ok(true)
 }
 
-/// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
-/// returns for other clients. A silent client must go before others are refused; it gets an error.
+/// Completes when a client that has held a large lease from the time `since` stalls or sends too slowly. If
+/// others need the memory, returns an error early, before they are rejected. Never completes without `since`.
 async fn until_client_stalls(
     frontend: &RedisFrontend,
     user: &str,
@@ -379,7 +379,7 @@ async fn write_replies<S: AsyncWrite>(
         if !writer.send(&mut buffer).await {
             return;
         }
-        // An idle connection keeps no large buffer.
+        // Release a large buffer, in case the connection now goes idle.
         if buffer.capacity() >= WRITE_BUFFER_BYTES {
             buffer = BytesMut::new();
         }
@@ -408,9 +408,9 @@ impl<S: AsyncWrite> ReplyWriter<S> {
             self.stream.write_all(buffer).await?;
             self.stream.flush().await
         };
-        // Replies come from queues that connections share, so a connection has no part of the memory
-        // for answers. One that does not read its large replies must go before others are refused. That
-        // loses the replies to its writes, so a pool that is merely full is no reason.
+        // Replies come from shared key queues, so there is no per-connection memory limit. Instead,
+        // disconnect a client that leaves large replies unread before others are rejected. That loses the
+        // replies to its writes, so do it only if the shortage persists.
         let timed_out = async {
             let since = Instant::now();
             let _stall = self.stalls.begin();

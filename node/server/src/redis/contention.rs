@@ -1,12 +1,12 @@
-//! Prevents starvation on a key that several nodes write: an advisory ticket lock lets them take turns.
+//! Prevents starvation on a key that several nodes write, with an advisory lock that lets them take turns.
 //!
-//! The queue that wrote a key last knows its value, and writes again at once. The queues of other nodes must
-//! read first, so they would lose every time. A queue that keeps losing therefore draws a ticket, and sends
-//! it to all nodes as a claim. A queue that hears of a claim draws a later ticket before it writes, and
-//! waits for the earlier ones. So the nodes write in rounds until only one of them is left.
+//! The queue that last wrote a key knows its value, and can write again immediately. The queues of other
+//! nodes must read first, so their writes would always conflict. After repeated conflicts, a queue therefore
+//! broadcasts a claim for a numbered turn. A queue that has received a claim takes a later turn before it
+//! writes, and waits for the earlier turns. The nodes thus write in rounds until only one writer remains.
 //!
-//! The lock is advisory; only the condition of a write keeps a key correct. A claim runs out by itself, so a
-//! lost broadcast or a dead node only costs time. A key with one writer causes no broadcasts.
+//! The lock is advisory; correctness depends only on conditional writes. Claims expire, so a lost broadcast
+//! or a dead node only causes a delay. A key with one writer causes no broadcasts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -27,19 +27,19 @@ use super::broadcast::{Broadcast, LockTurn};
 /// A queue claims a turn after this many write conflicts in a row. One conflict may just be an outdated
 /// cache.
 const CONFLICTS_BEFORE_CLAIM: u32 = 2;
-/// How long a claim counts, and the longest wait of one attempt.
+/// How long a claim is valid, which is also the longest wait for a turn.
 const CLAIM_TTL: Duration = Duration::from_millis(500);
-/// The most keys whose claims a node remembers. It ignores claims of further keys.
+/// The maximum number of keys whose claims a node remembers. It ignores claims of further keys.
 const KEYS_MAX: usize = 8_192;
 
-/// What a queue's next request means for the other writers of its key.
+/// How a queue's next request interacts with other writers of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyAccess {
     /// A read that follows this many write conflicts.
     Read { conflicts: u32 },
     /// A write that fails if the key has changed since it was read.
     ConditionalWrite,
-    /// A write that cannot lose, but makes others lose.
+    /// An unconditional write. It never conflicts, but makes concurrent conditional writes fail.
     BlindWrite,
 }
 
@@ -54,7 +54,7 @@ impl KeyAccess {
     }
 }
 
-/// The claims of other nodes.
+/// The turns that other nodes have claimed on contended keys.
 pub(super) struct AdvisoryLocks {
     table: Mutex<ClaimTable>,
     /// `CLAIM_TTL`, except in tests.
@@ -64,15 +64,15 @@ pub(super) struct AdvisoryLocks {
 
 struct ClaimTable {
     keys: HashMap<u64, KeyClaims>,
-    /// The highest number of a ticket that this node has seen.
+    /// The highest turn number that this node has seen.
     highest_turn: u64,
-    /// When the claims that have run out were last removed.
+    /// When expired claims were last removed.
     last_sweep: Instant,
 }
 
 #[derive(Default)]
 struct KeyClaims {
-    /// Each node's ticket, and when its claim runs out.
+    /// Each node's turn, and when its claim expires.
     nodes: BTreeMap<NodeId, (LockTurn, Instant)>,
     changed: Arc<Notify>,
 }
@@ -136,8 +136,8 @@ impl AdvisoryLocks {
         }
     }
 
-    /// Returns when the claims of a key run out, and the signal of their changes. With a ticket, only earlier
-    /// claims count. `None` if there are none.
+    /// Returns when the last claim on a key expires, and a notifier for changes. If the turn `of` is given,
+    /// only earlier claims count. `None` if there are no such claims.
     fn earlier_claims(&self, key: u64, of: Option<LockTurn>) -> Option<(Instant, Arc<Notify>)> {
         let table = self.table();
         let claims = table.keys.get(&key)?;
@@ -148,18 +148,18 @@ impl AdvisoryLocks {
     }
 }
 
-/// One queue among the writers of its key.
+/// One key queue's handle on the advisory lock of its key.
 pub(super) struct Contender<'a> {
     contention: &'a AdvisoryLocks,
     key: u64,
     tiebreak: u64,
-    /// The ticket with which this queue has claimed a turn.
+    /// The turn that this queue has claimed, if any.
     turn: Option<LockTurn>,
 }
 
 impl Contender<'_> {
-    /// Waits for the queue's turn, if it needs one. Returns true if the attempt is a conditional write that
-    /// had to give way: it would lose now, so the queue should read again.
+    /// Waits for the queue's turn, if it needs one. Returns true if a conditional write had to yield to
+    /// another writer: it would now conflict, so the queue should read again.
     pub(super) async fn wait_for_turn(&mut self, attempt: KeyAccess) -> bool {
         match attempt {
             KeyAccess::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
@@ -172,7 +172,7 @@ impl Contender<'_> {
                 self.claim_turn().await;
                 return true;
             }
-            // A claim would make blind writers wait for each other, long after the last loser has left.
+            // Wait without claiming, or blind writers would keep queueing behind each other's claims.
             KeyAccess::BlindWrite => self.await_earlier_claims(self.next_turn()).await,
         }
         false
@@ -189,12 +189,12 @@ impl Contender<'_> {
         let mut table = self.contention.table();
         table.highest_turn = table.highest_turn.saturating_add(1);
         let number = table.highest_turn;
-        // A new tiebreak for each ticket, so that no queue wins every tie.
+        // Vary the tiebreak with each turn, so that no queue wins every tie.
         let tiebreak = xxh3_64_with_seed(&number.to_le_bytes(), self.tiebreak);
         LockTurn { number, tiebreak }
     }
 
-    /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its position.
+    /// Claims a turn, and waits for it. A queue that conflicts again keeps its turn.
     async fn claim_turn(&mut self) {
         let key = self.key;
         let turn = self.turn.unwrap_or_else(|| self.next_turn());
@@ -207,7 +207,7 @@ impl Contender<'_> {
         let latest = Instant::now() + self.contention.claim_ttl;
         let ahead = || self.contention.earlier_claims(self.key, Some(turn));
         while let Some((_, signal)) = ahead() {
-            // Listen first and then look again, or a release in between would be missed.
+            // Register for the notification before rechecking, or a release in between would be missed.
             let changed = signal.notified();
             let Some((end, current)) = ahead() else {
                 return;

@@ -10,7 +10,7 @@ use super::fair_cache::FairCache;
 /// How many cursors of `HSCAN` and `SSCAN` a node remembers.
 const CURSORS_MAX: usize = 4_096;
 
-/// The cursors of the last scans of collections. Redis clients need a number, which cannot hold a sort key.
+/// Maps numbers to recent scan positions. Redis cursors must be numeric, so they cannot hold a sort key.
 pub(super) struct ScanCursors(Mutex<FairCache<u64, Bytes>>);
 
 impl ScanCursors {
@@ -18,7 +18,7 @@ impl ScanCursors {
         Self(Mutex::new(FairCache::new(CURSORS_MAX)))
     }
 
-    /// Remembers a cursor, and returns its number: not zero, and exact as a float.
+    /// Stores a cursor, and returns its number, which is non-zero and exactly representable as an `f64`.
     pub(super) fn insert(&self, user: &str, random: u64, cursor: Bytes) -> u64 {
         let number = random >> 11 | 1;
         let mut cache = self.0.lock().expect("a panic ends the process");

@@ -1,7 +1,7 @@
-//! Calls the handler that the table of commands names. The session has checked the command before.
+//! Dispatches a command, which the session has already checked, to its handler from the command table.
 //!
-//! Every write goes through the queue of its key. Only reads of what a queue does not keep ask the node
-//! directly: versions, siblings, and ranges of keys.
+//! Every write goes through its key's queue. Only reads of data that a queue does not keep go directly to the
+//! node: versions, siblings, and ranges of keys.
 
 use bytes::Bytes;
 use quorate_core::message::Role;
@@ -52,7 +52,7 @@ impl RedisSession {
         nesting: Nesting,
     ) -> Result<PendingReply, Reply> {
         let arguments = &argv[1..];
-        // The rarer handlers are boxed, so that an idle connection does not hold the state of each.
+        // Box the rarer handlers, so that their futures do not inflate every idle connection.
         let reply = match command.handler {
             Handler::Key(..) => return self.on_key_command(command, argv).await,
             Handler::Script(source) => {
@@ -65,7 +65,7 @@ impl RedisSession {
             Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, arguments)).await,
             Handler::Server(command) => Box::pin(self.on_server_command(command, arguments)).await,
             Handler::CrossKey => Err(cross_key_error(command)),
-            // At the top level, the callers have handled these.
+            // Reached only inside a transaction; at the top level, the callers handle these commands.
             Handler::Exec | Handler::Subscription(_) => Err(not_in_multi_error(command)),
         };
         reply.map(PendingReply::Ready)

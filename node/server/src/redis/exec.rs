@@ -20,8 +20,8 @@ use super::{
 };
 use crate::memory::pool::ByteLease;
 
-/// True for an error of the cluster, after which the rest of a batch must not run. Redis goes on after the
-/// error of a single command, such as `WRONGTYPE`.
+/// True for a cluster error, which stops the rest of a batch. As in Redis, a batch continues after the error
+/// of a single command, such as `WRONGTYPE`.
 fn is_cluster_error(reply: &Reply) -> bool {
     let kinds = ["UNKNOWN", "CLUSTERDOWN", "TRYAGAIN", "LOADING"];
     matches!(reply, Reply::Error(error) if kinds.iter().any(|kind| error.starts_with(kind)))
@@ -51,7 +51,7 @@ impl RedisSession {
         let before = std::mem::replace(&mut self.watch, WatchState::Failed);
         check_key(&keys[0])?;
         let database = self.client.database;
-        // A slice would keep the memory of its whole command.
+        // Copy the key, because a slice would keep the whole command's buffer alive.
         let key = Bytes::copy_from_slice(&keys[0]);
         let this = (&database, &key);
         let is_other =
@@ -148,7 +148,7 @@ impl RedisSession {
         let (Some(key_replies), Some(mut lease)) = (key_replies?, lease) else {
             return Ok(PendingReply::Ready(Reply::NilArray));
         };
-        // The commands without a key follow the step, so a subscriber finds what it has written.
+        // Keyless commands such as `PUBLISH` run after the write, so that subscribers can read its result.
         let mut key_replies = key_replies.into_iter();
         let mut all = Vec::new();
         let mut bytes_left = self.frontend.reply_bytes_max();
@@ -164,7 +164,7 @@ impl RedisSession {
         Ok(PendingReply::Leased(Reply::Array(all), lease))
     }
 
-    /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
+    /// Runs the commands sequentially. Consecutive commands on the same key still run atomically.
     async fn run_batch(&mut self, queued: Vec<QueuedCommand>) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
             self.selected_database()
@@ -235,7 +235,7 @@ impl RedisSession {
         Ok(await_replies(receiver).await.0?.unwrap_or_default())
     }
 
-    /// Runs a command that is no step on one key, and moves the size of its reply from `bytes_left` to `lease`.
+    /// Runs a keyless or multi-key command. Charges its reply to `lease`, and deducts it from `bytes_left`.
     async fn run_ungrouped_command(
         &mut self,
         QueuedCommand { command, argv, .. }: QueuedCommand,
@@ -271,7 +271,7 @@ impl RedisSession {
         self.check_may_continue()
     }
 
-    /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.
+    /// Converts the commands that have a key to steps. An invalid one becomes a step that returns its error.
     async fn to_key_commands(
         &self,
         database: &Database,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, hash::Hash};
 
 use lru::LruCache;
 
-/// If the cache is full, the user with the most weight loses its least recently used entry.
+/// A per-user LRU cache. When full, it evicts from the user whose entries have the highest total weight.
 pub(super) struct FairCache<K, V> {
     users: BTreeMap<String, UserEntries<K, V>>,
     weight_max: usize,
@@ -24,7 +24,7 @@ impl<K: Hash + Eq, V: Clone> FairCache<K, V> {
         }
     }
 
-    /// Returns an entry of this user. Those of others stay hidden, because they may hold secrets.
+    /// Looks up one of this user's entries. Other users' entries are invisible, as they may hold secrets.
     pub(super) fn get(&mut self, user: &str, key: &K) -> Option<V> {
         let (value, _) = self.users.get_mut(user)?.entries.get(key)?;
         Some(value.clone())

@@ -31,11 +31,11 @@ use crate::{
     },
 };
 
-/// Pages of keys may use the memory for answers divided by this number.
+/// Key listings may use `1 / PAGE_POOL_DIVISOR` of the response pool.
 const PAGE_POOL_DIVISOR: usize = 8;
 
-/// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
-/// would be no faster, and the requests of other clients would time out behind them.
+/// The limit on concurrent single-key steps of all multi-key commands, beyond a few free ones per command.
+/// More would be no faster, and other clients' requests would time out behind them.
 const SHARED_STEPS_MAX: usize = 512;
 
 /// The settings of the Redis interface.
@@ -48,7 +48,7 @@ pub(crate) struct RedisSettings {
     pub(crate) plaintext: PlaintextPolicy,
     pub(crate) multi: RedisMulti,
     pub(crate) pipeline: RedisPipeline,
-    /// False if the node refuses all scripts.
+    /// False if the node rejects all scripts.
     pub(crate) scripts: bool,
     pub(crate) address: OwnAddress,
 }
@@ -68,7 +68,7 @@ pub(crate) struct RedisFrontend {
     pub(super) wait_queues: WaitQueues,
     /// The memory for the input of stalled connections.
     pub(super) read_ahead_pool: Arc<BytePool>,
-    /// A permit for each further step of a command on many keys.
+    /// Permits for the concurrent steps of multi-key commands; see [`SHARED_STEPS_MAX`].
     pub(super) step_permits: Semaphore,
     /// The memory for the pages of keys that listings are fetching.
     pub(super) page_pool: Arc<BytePool>,
@@ -129,19 +129,19 @@ impl RedisFrontend {
         self.scripts.as_ref().ok_or_else(|| Reply::error(message))
     }
 
-    /// The most bytes of unanswered commands, or of their estimated replies, on one connection.
+    /// The maximum bytes of pending commands, or of their estimated replies, on one connection.
     pub(super) fn pipeline_window(&self) -> usize {
         let budget = self.host.buffers.budget;
         budget.client_window(self.host.connections.authenticated_count(Port::Redis))
     }
 
-    /// The most bytes of the reply to a command on many keys.
+    /// The maximum bytes of the reply to a command on many keys.
     pub(super) fn reply_bytes_max(&self) -> usize {
         self.host.buffers.responses.max() / 2
     }
 
-    /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
-    /// for answers is full, and then fails.
+    /// Call before growing a reply that is assembled from many requests. A large reply waits while the
+    /// response pool is full, and fails after a timeout.
     pub(super) async fn await_reply_memory(
         &self,
         caller: &RedisCaller,
@@ -155,9 +155,9 @@ impl RedisFrontend {
         Ok(())
     }
 
-    /// Detects a deadlock on memory: completes once some time has passed, the memory for answers is full,
-    /// and the caller `holds` some. Commands that keep values while they wait for more block each other, and
-    /// every other request. So they give up before those others are refused.
+    /// Completes on a likely memory deadlock: after a delay, the response pool is full and the caller `holds`
+    /// part of it. Commands that hold values while waiting for more block each other and all other requests,
+    /// so they must fail before those requests are rejected.
     pub(super) async fn until_memory_deadlock(
         &self,
         caller: &RedisCaller,
@@ -178,7 +178,7 @@ impl RedisFrontend {
         }
     }
 
-    /// Returns the error for a reply that finds no memory.
+    /// Counts and returns the error for a reply that does not fit into memory.
     pub(super) fn no_memory_error(&self) -> Reply {
         error_reply(&reject_for_memory(Limit::AnswerBytes, &self.host.metrics))
     }

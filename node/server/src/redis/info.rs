@@ -1,4 +1,4 @@
-//! Answers `INFO`. The figures are those of this node. A field that has no true value here is left out.
+//! Handles `INFO`, with this node's figures. Redis fields that have no meaningful value here are omitted.
 
 use std::{
     fmt::{Display, Write as _},
@@ -14,7 +14,7 @@ use crate::{access::Port, host::service_status::ServiceStage, os::process};
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
 
-/// The text of an answer.
+/// The text of a response.
 struct InfoText(String);
 
 impl InfoText {
@@ -131,7 +131,7 @@ fn cpu_section(_: &RedisFrontend, text: &mut InfoText) {
 }
 
 fn cluster_section(_: &RedisFrontend, text: &mut InfoText) {
-    // At 1, libraries replace their plain client with one for Redis Cluster, and give up databases and
-    // commands on several keys. Clients for Redis Cluster ask `CLUSTER SLOTS` instead.
+    // With 1, libraries switch to their Redis Cluster client, which lacks databases and multi-key commands.
+    // Dedicated cluster clients use `CLUSTER SLOTS` instead of this field.
     text.field("cluster_enabled", 0);
 }

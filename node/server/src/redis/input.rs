@@ -1,9 +1,8 @@
 //! The receiving side of a connection.
 //!
-//! Many clients write a whole pipeline before they read a reply. If the node stopped reading while its
-//! replies find no room, both would wait for ever. So a stalled connection reads ahead. That also tells it
-//! when a client leaves during a blocking pop. During any other long command,
-//! it reads a little ahead for that.
+//! Many clients write a whole pipeline before they read a reply. If the node stopped reading while its writes
+//! are blocked, both sides would deadlock. A stalled connection therefore reads ahead, which also detects a
+//! disconnect during a blocking pop. Other long commands read a little ahead for the same purpose.
 
 use std::{collections::VecDeque, future::pending, sync::Arc, time::Duration};
 
@@ -17,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES};
 
-/// The most bytes that are read ahead at once.
+/// The maximum size of one read-ahead chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 /// How long a stalled connection waits for memory to read ahead. Then the rest of its pipeline is discarded.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,16 +28,16 @@ const DISCONNECT_CHECK_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputEnd {
     Closed,
-    /// The node had no room for more of the pipeline, and discards the rest.
+    /// The read-ahead pool was full, so the rest of the pipeline is discarded.
     Overflowed,
 }
 
-/// The bytes that a client has sent.
+/// A client's input stream, with a read-ahead buffer.
 pub(super) struct Input<R> {
     pub(super) stream: R,
     pub(super) pool: Arc<BytePool>,
     stalls: watch::Receiver<usize>,
-    /// Cancelled when reading ahead finds the end.
+    /// Cancelled when read-ahead reaches the end of the input.
     disconnected: CancellationToken,
     buffered: VecDeque<(Bytes, ByteLease)>,
     buffered_bytes: usize,
@@ -92,7 +91,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.end = Some(InputEnd::Closed);
     }
 
-    /// Waits for a reason to read ahead. Returns false if none can come.
+    /// Waits until the connection stalls or a disconnect check is due. False if the session has ended.
     async fn until_read_ahead_needed(&mut self, check_at: Instant) -> bool {
         let is_little = self.buffered_bytes <= SMALL_LEASE_BYTES;
         tokio::select! {
@@ -102,7 +101,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Never returns. Cancel-safe.
+    /// Buffers input whenever read-ahead is needed. Never returns. Cancel-safe.
     async fn read_ahead<T>(&mut self) -> T {
         let check_at = Instant::now() + DISCONNECT_CHECK_AFTER;
         while self.until_read_ahead_needed(check_at).await {
@@ -112,7 +111,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
                 break;
             }
             if SMALL_LEASE_BYTES < self.buffered_bytes && self.pool.is_full() {
-                // A client that only reads slowly ends the stall, and needs no more room.
+                // Also wait for the stall to end: a client that merely reads slowly needs no more memory.
                 let unblocked = async {
                     tokio::select! {
                         _ = self.stalls.changed() => {}

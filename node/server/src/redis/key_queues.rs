@@ -44,12 +44,12 @@ use crate::{
     net::buffers::reject_for_memory,
 };
 
-/// The most queues that share a task, and so a thread.
+/// The maximum number of queues that share a task, and so a thread.
 const QUEUES_PER_TASK: usize = 64;
-/// How long a step of a command on many keys waits for the memory of its read. It mostly waits for the
-/// command's other steps, and its failure would leave the command half done.
+/// How long one step of a multi-key command waits for memory to read. The wait is long because the command's
+/// other steps usually hold the memory, and a failure would leave the command half done.
 const STEP_MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// The pause before such a step asks for memory again.
+/// The pause before a step of a multi-key command retries after a lack of memory.
 const STEP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A Redis database, and the bucket that stores its keys.
@@ -65,7 +65,7 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Returns a database that reads the contents with this id, whatever is swapped meanwhile.
+    /// Returns a database that is pinned to the bucket generation `id`, regardless of later swaps.
     pub(super) fn at_generation(&self, id: u64) -> Self {
         Self {
             bucket: generation_name(&self.bucket, id),
@@ -74,7 +74,7 @@ impl Database {
         }
     }
 
-    /// Refuses a command that cannot keep its promise because of the bucket's time to live.
+    /// Rejects a command that removes a key's expiry if the bucket has a default time to live.
     pub(super) fn check_expiry(&self, command: &CommandSpec) -> Result<(), Reply> {
         if self.ttl_ms.is_some() && command.has(Flag::RemovesTtl) {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
@@ -93,9 +93,9 @@ struct ReplySender {
     caller: Arc<RedisCaller>,
     sender: oneshot::Sender<LeasedReplies>,
     lease: ByteLease,
-    /// For a step of a command on many keys: until when it waits for memory.
+    /// For a step of a multi-key command: the deadline for obtaining memory.
     memory_deadline: Option<Instant>,
-    /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
+    /// The bucket's settings at submission time. They may change during the life of a busy queue.
     ttl_ms: Option<u64>,
     value_bytes_max: usize,
 }
@@ -103,7 +103,7 @@ struct ReplySender {
 /// A queue that no task drives yet.
 type NewQueue = (BucketAndKey, KeyQueue<ReplySender>);
 
-/// Separates the node's errors from its other answers. `None` means that the node has stopped.
+/// Separates the node's errors from its other responses. `None` means that the node has stopped.
 fn into_result(response: Option<Response>) -> Result<Response, ErrorBody> {
     match response {
         Some(Response::Error(error)) => Err(error),
@@ -127,8 +127,8 @@ pub(super) struct KeyQueues {
     /// The name of the bucket behind each Redis database.
     bucket_names: Vec<String>,
     pub(super) quotas: Quotas,
-    /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
-    /// refusal. They get a third of the node's requests, so the user's other clients are not refused.
+    /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
+    /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
     request_permits: Permits,
     pub(super) contention: AdvisoryLocks,
     inner: Mutex<QueueTable>,
@@ -219,7 +219,7 @@ impl KeyQueues {
         }
     }
 
-    /// True if a step may wait longer for memory: its reply is still wanted, and it holds up no other user.
+    /// True if a step may keep waiting for memory: its reply is still needed, and it delays no other user.
     fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
         let inner = self.inner();
         let mut later = inner.submissions.get(queue_key).into_iter().flatten();
@@ -230,8 +230,8 @@ impl KeyQueues {
             && later.all(|job| job.waiter.caller.user == step.caller.user)
     }
 
-    /// Like [`send_request`](Self::send_request), for a request that waits for a change. The node limits
-    /// those by itself.
+    /// Like [`send_request`](Self::send_request), for a long poll. Takes no permit, because the node limits
+    /// waiters itself.
     pub(super) async fn send_wait_request(
         &self,
         caller: &RedisCaller,
@@ -329,7 +329,7 @@ impl KeyQueues {
             steps,
             watched_version: watched,
         };
-        // A busy queue outlives this command, and must not keep its memory.
+        // Copy the key, so that a long-lived queue does not keep this command's buffer alive.
         let name = Name {
             key: Bytes::copy_from_slice(&name.key),
             ..name
@@ -351,7 +351,7 @@ impl KeyQueues {
         (receiver, None)
     }
 
-    /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
+    /// Runs a script that has no key, and thus no queue. Returns its reply and the reply's memory lease.
     pub(super) async fn run_keyless_script(
         &self,
         caller: &RedisCaller,
@@ -514,7 +514,7 @@ impl KeyQueues {
                     .await
                 {
                     // This user may not create the bucket. Return an error instead of treating the database
-                    // as empty: the bucket may exist, and this node may just not have heard of it yet.
+                    // as empty: the bucket may exist, and this node may not know about it yet.
                     Err(error) if error.code == ErrorCode::Denied => {
                         return Err(Reply::Error(format!(
                             "NOPERM database {number} does not exist yet, and only the role admin \
@@ -545,7 +545,7 @@ impl KeyQueues {
         Ok(database)
     }
 
-    /// Returns the present id of a database's bucket. A bucket that is created again has another.
+    /// Returns the current id of a database's bucket. A recreated bucket has a different id.
     pub(super) async fn bucket_id(
         &self,
         caller: &RedisCaller,
@@ -554,7 +554,7 @@ impl KeyQueues {
         Ok(self.generation_ids(caller, database).await?[0])
     }
 
-    /// Returns the id of the contents that a database's bucket serves, and then of those that it keeps.
+    /// Returns the id of the bucket's current generation, followed by the ids of its retained generations.
     pub(super) async fn generation_ids(
         &self,
         caller: &RedisCaller,

@@ -37,10 +37,10 @@ const PAGE_KEYS_MAX: u32 = 1_000;
 /// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
 const PAGE_KEYS_MIN: u32 = 100;
 
-/// The low bits of a ring token that the cursor of `SCAN` leaves out. Many clients keep it in a float, which
-/// is exact up to 2^53, and 16 of those bits stand for the bucket.
+/// The number of low bits of a ring token that a `SCAN` cursor omits. Many clients store the cursor in a
+/// float, which has 53 exact bits, and 16 of those identify the bucket.
 const CURSOR_SHIFT: u32 = 27;
-/// A cursor of `SCAN` and the id of its bucket leave the same remainder by this prime.
+/// A `SCAN` cursor is congruent to its bucket generation's id modulo this prime.
 const CURSOR_MODULUS: u64 = 65_521;
 
 /// One page of keys in the order of their ring tokens, and the token at which the next page begins
@@ -54,7 +54,7 @@ struct ScanPage {
     _lease: ByteLease,
 }
 
-/// Compiles a pattern. `None` if it lets all keys pass.
+/// Compiles a glob pattern. Returns `None` for `*`, which matches all keys.
 fn compile_glob(pattern: &[u8]) -> Result<Option<Glob>, Reply> {
     (pattern != b"*").then(|| Glob::new(pattern)).transpose()
 }
@@ -118,8 +118,8 @@ impl RedisSession {
         }
     }
 
-    /// Returns the contents in which the scan with this cursor began, and the remainder of their cursors. The
-    /// cursor 0 stands for those that are served now.
+    /// Returns the bucket generation in which the scan with this cursor began, and its id modulo
+    /// `CURSOR_MODULUS`. Cursor 0 selects the current generation.
     async fn generation_of_cursor(
         &self,
         database: &Database,
@@ -179,8 +179,8 @@ impl RedisSession {
                 token.wrapping_add(1)
             })
         };
-        // A sorted bucket lists each item. The next page skips the rest of the last collection, so that one
-        // may be missed if its first items are all deleted. `probe` finds it.
+        // A sorted bucket lists individual items, and the next page skips the rest of the last collection.
+        // That key would be missed if its first items are all deleted, so check it separately.
         let mut keys: Vec<Bytes> = reply.items.into_iter().map(|item| item.key).collect();
         if database.kind.is_sorted {
             keys.extend(
@@ -238,8 +238,8 @@ impl RedisSession {
         let (database, _) = &self.generation_of_cursor(database, 0).await?;
         let mut found = Vec::new();
         let mut from = 0;
-        // A listing waits for memory only before it has any. Listings that kept their keys while they wait
-        // would block each other. If the wait fails, a small reply still fits.
+        // Wait for memory only before holding any, or concurrent listings could deadlock. If the wait times
+        // out, a small reply still fits.
         let pool = &self.caller.reply_pool;
         let reserved = timeout(MEMORY_WAIT, pool.reserve(0)).await;
         let mut lease = reserved.unwrap_or_else(|_| pool.charge(0));
@@ -251,7 +251,7 @@ impl RedisSession {
             if !lease.try_grow(bytes) {
                 return Err(self.frontend.no_memory_error());
             }
-            // A slice would keep its whole page alive.
+            // Copy, because a slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
             if page.next_token == 0 {
                 // The memory counts until the client has the last key.
@@ -279,8 +279,8 @@ impl RedisSession {
 
     /// Returns the keys from a cursor of `SCAN` on, and the next cursor.
     ///
-    /// A cursor stands for a small range of tokens, and the next call begins at the start of the range in
-    /// which this one has ended. So the last key is left to that call.
+    /// A cursor denotes a small token range, and the next call resumes at the start of the range in which
+    /// this call ended. The last key is omitted, because the next call returns it.
     async fn keys_from_cursor(
         &self,
         database: &Database,
@@ -416,7 +416,7 @@ impl RedisSession {
     }
 
     async fn delete_all(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        // An error says that some keys may be gone, if an earlier page has a reply among its own.
+        // Carry each page's result over, so that a later error reports that some keys may have been deleted.
         let mut replies = Vec::new();
         let mut from = 0;
         loop {
@@ -552,7 +552,7 @@ impl RedisSession {
         keys: &[Bytes],
         members_max: usize,
     ) -> Result<Reply, Reply> {
-        // Fold the sets in one at a time, so that only the result so far and one more set are in memory.
+        // Combine the sets one at a time, so that only the partial result and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             self.check_may_continue()?;

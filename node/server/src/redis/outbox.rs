@@ -25,7 +25,7 @@ pub(super) enum PendingReply {
     Ready(Reply),
     /// A complete reply, and its memory.
     Leased(Reply, ByteLease),
-    /// The reply of a command with one step, and its form if the command could have had several.
+    /// The reply of a single-step command, and how to shape it if the command accepts several keys.
     Single(oneshot::Receiver<LeasedReplies>, Option<ReplyJoin>),
     /// The replies of an `EXEC`.
     Transaction(oneshot::Receiver<LeasedReplies>),
@@ -80,11 +80,11 @@ pub(super) struct Outbox {
     completed: watch::Receiver<u64>,
 }
 
-/// The receiving half of that queue, which the connection's writer task holds.
+/// The receiving half of an [`Outbox`], held by the connection's writer task.
 pub(super) struct OutboxReceiver {
     /// Pending replies, each with its RESP version.
     pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
-    /// How many of them are complete.
+    /// The number of replies that have completed so far.
     pub(super) completed: watch::Sender<u64>,
 }
 
@@ -143,8 +143,8 @@ impl Outbox {
     }
 }
 
-/// Counts the reasons for which a connection waits for its client, or for other clients. While there is one,
-/// the connection reads ahead.
+/// Counts the blocked writes and blocking pops on a connection. While there are any, the connection reads
+/// ahead.
 #[derive(Clone, Default)]
 pub(super) struct StallCounter(Arc<watch::Sender<usize>>);
 

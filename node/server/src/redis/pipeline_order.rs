@@ -1,13 +1,13 @@
 //! Decides whether a pipelined command may start before the earlier ones of its connection have finished.
 //!
-//! The queue of a key keeps its commands in order. Across keys, only waiting does.
+//! A key's queue keeps its commands in order. Commands on different keys must wait to keep theirs.
 
 use bytes::Bytes;
 
-/// What some commands of one connection touch.
+/// The key and kind of access of a group of pipelined commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyFootprint {
-    /// The database and key, if all of them are steps in the queue of that key.
+    /// The database and key, if all the commands run in that key's queue.
     pub(super) key: Option<(u32, Bytes)>,
     pub(super) writes: bool,
 }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::channels::{Channels, Mailbox, QueuedMessage, check_name};
 
-/// The most names in one command. Its confirmations are in memory all at once.
+/// The maximum number of names per command, because all their confirmations are buffered together.
 const NAMES_MAX: usize = 16 << 10;
 
 /// The subscriptions of one connection. They end when it is dropped.
@@ -25,7 +25,7 @@ pub(super) struct Subscriber {
     mailbox: Option<(Mailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
     /// The subscribed names of each topic.
     subscriptions: [BTreeSet<Bytes>; 3],
-    /// The bytes for which the subscriptions count.
+    /// The bytes charged for this connection's subscriptions.
     charged_bytes: usize,
 }
 
@@ -57,14 +57,14 @@ impl Subscriber {
             return None;
         }
         let name = command.name;
-        // Client libraries recognise this error by its words.
+        // Client libraries match this message, so keep its wording.
         Some(Reply::error(&format!(
             "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
              allowed in this context"
         )))
     }
 
-    /// Answers `PING` on a subscribed RESP2 connection.
+    /// Handles `PING` on a subscribed RESP2 connection.
     pub(super) fn pong(args: &[Bytes]) -> Result<Reply, Reply> {
         if args.len() > 1 {
             return Err(Reply::wrong_arity("ping"));
@@ -74,7 +74,7 @@ impl Subscriber {
     }
 
     /// Returns the token that is cancelled when too many messages are unread. The connection must then close
-    /// at once and drop its pending replies, also if it is in the middle of a write.
+    /// immediately and drop its pending replies, even in the middle of a write.
     pub(super) fn overflow_token(&self) -> CancellationToken {
         self.overflowed.clone()
     }
@@ -122,7 +122,7 @@ impl Subscriber {
         }
         let mut replies = Vec::new();
         if let Some((_, receiver)) = &mut self.mailbox {
-            // Other subscriptions may go on, so take only what is there now.
+            // Drain only the messages queued so far, because other subscriptions may keep adding more.
             let count = receiver.len();
             let waiting = iter::from_fn(|| receiver.try_recv().ok()).take(count);
             replies.extend(waiting.map(QueuedMessage::into_reply));
@@ -154,7 +154,7 @@ impl Subscriber {
         let new = names
             .iter()
             .filter(|name| !self.subscriptions[topic as usize].contains(*name));
-        // A slice would keep the connection's whole buffer alive.
+        // Copy, because a slice would keep the connection's whole buffer alive.
         let mut new: BTreeSet<_> = new.map(|name| Bytes::copy_from_slice(name)).collect();
         let open = || self.channels.create_mailbox(self.overflowed.clone());
         let (mailbox, _) = self.mailbox.get_or_insert_with(open);
@@ -176,7 +176,7 @@ impl Subscriber {
         }
     }
 
-    /// Returns a confirmation with the number of subscriptions. Sharded ones are counted apart.
+    /// Returns a confirmation with the number of subscriptions. Sharded ones are counted separately.
     fn confirmation(&self, command: &'static str, topic: Topic, name: Option<&Bytes>) -> Reply {
         let [channels, patterns, shards] = self.subscriptions.each_ref().map(BTreeSet::len);
         let count = match topic {

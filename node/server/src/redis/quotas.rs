@@ -1,8 +1,8 @@
-//! Limits what scripts and transactions take from other clients: threads, and memory for replies.
+//! Limits the threads and reply memory that scripts and transactions may use.
 //!
-//! Nobody knows their cost before they run, but a run can be undone. So each first gets a short time slice,
-//! and the memory that is free. One that needs more is undone. It waits for what it lacked, and then runs
-//! again. While it waits, it holds no thread. A slow run that misses its deadline fails.
+//! Their cost is unknown in advance, but a run can be rolled back. Each therefore starts with a short time
+//! slice and the memory that is free. If it needs more, it is rolled back, waits for the resources without
+//! holding a thread, and runs again. A slow run that misses its deadline fails.
 //!
 //! Each user has a fair share of the threads and of the memory.
 
@@ -29,12 +29,12 @@ const THREADS_MAX: usize = 4;
 /// How many threads may run a script or transaction for longer than [`FIRST_TIME_SLICE`]. A user gets one of
 /// them, so it leaves a core to the others even on a small machine.
 const SLOW_THREADS_MAX: usize = 2;
-/// The CPU time of a slow run. It is longer than that of a script, which has its own error.
+/// The CPU time limit of a slow run. It exceeds a script's own limit, which has a more specific error.
 const SLOW_TIME_SLICE: Duration = Duration::from_secs(5);
 /// The CPU time that the scripts and transactions of a key get at first.
 pub(super) const FIRST_TIME_SLICE: Duration = Duration::from_millis(20);
-/// Large replies may use the memory for answers divided by this number. A reply of the largest size on top
-/// of that still leaves room for the answers to other requests.
+/// Large replies may use `1 / REPLY_POOL_DIVISOR` of the response pool. Even if a maximum-size reply
+/// overdraws that, memory remains for other requests.
 const REPLY_POOL_DIVISOR: usize = 4;
 
 /// The threads and the memory for expensive commands.
@@ -72,7 +72,7 @@ impl Quotas {
         user: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        // The thread owns the permit, because it goes on if the caller is dropped.
+        // The thread owns the permit, because it keeps running if this future is dropped.
         let permit = self.threads.acquire(user).await;
         spawn_blocking(move || {
             let _permit = permit;
@@ -82,8 +82,8 @@ impl Quotas {
         .expect("a panic ends the process")
     }
 
-    /// Waits for what the last run has lacked. That run had the memory `lease`, and the permit `slow`.
-    /// Returns the permit for the next run, or an error if there is to be none.
+    /// Waits for the time or memory that the last run lacked. `lease` and `slow` are that run's resources.
+    /// Returns the permit for the next run if it needs one, or an error if it must not run again.
     pub(super) async fn await_resources(
         &self,
         caller: &RedisCaller,
@@ -101,7 +101,7 @@ impl Quotas {
         let is_slow = slow.is_some() || shortage == DeferReason::Time;
         drop(slow);
         if let DeferReason::Memory(bytes) = shortage {
-            // Runs that kept their memory while they wait for more would block each other.
+            // Release the lease first: runs that hold memory while waiting for more could deadlock.
             *lease = caller.reply_pool.charge(0);
             let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
             *lease = reserved
@@ -126,7 +126,7 @@ impl Quotas {
     }
 }
 
-/// Makes the lease cover replies of this size. Returns false if there is no room for them.
+/// Grows the lease to cover `bytes` of replies. Returns false if the pool is full.
 pub(super) fn try_reserve_replies(lease: &mut ByteLease, bytes: usize) -> bool {
     bytes <= lease.bytes().max(TINY_RESPONSE_BYTES) || lease.try_grow(bytes - lease.bytes())
 }

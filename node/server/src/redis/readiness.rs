@@ -1,6 +1,6 @@
-//! Decides whether this node is ready for Redis clients now, and gives them a reason to leave if it is not.
+//! Decides whether this node is ready for Redis clients, and makes them fail over if it is not.
 //!
-//! | the node | `PING` | open connections | new connections | named to clients |
+//! | the node | `PING` | open connections | new connections | advertised |
 //! |---|---|---|---|---|
 //! | is drained or stops, within `drain_grace` | fails | stay | accepted | no |
 //! | is drained or stops, after that | | closed | refused | no |
@@ -8,8 +8,8 @@
 //! | reaches too few nodes for every database | fails | closed once | accepted | no |
 //! | has a critical health condition | fails | closed once | accepted | no |
 //!
-//! A node without a quorum accepts new connections, because all other nodes may be down. Then its errors
-//! tell more than a closed port.
+//! A node without a quorum accepts new connections, because all other nodes may be down. Its errors are then
+//! more informative than a closed port.
 
 use std::{
     io,
@@ -40,7 +40,7 @@ use crate::{
     },
 };
 
-/// The time between two looks at the state of a node that is not ready.
+/// How often the state of a node that is not ready is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt to listen again.
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ impl Readiness {
     }
 
     /// Fails with the reason why a client of this database should use another node.
-    /// `None` gets the answer for a database whose bucket does not exist.
+    /// `None` is treated like a database whose bucket does not exist.
     pub(super) fn check_database(&self, database: Option<u32>) -> Result<(), Reply> {
         let bucket = database.map(|number| &self.buckets[number as usize]);
         let buckets = bucket.map(std::slice::from_ref).unwrap_or_default();
@@ -138,7 +138,7 @@ impl Readiness {
         )))
     }
 
-    /// Follows the state of the node: tells the peers, and closes connections. Never returns.
+    /// Advertises this node to peers while it is ready, and closes connections when needed. Never returns.
     pub(super) async fn watch_node_state(self: Arc<Self>) {
         let mut was_ready = false;
         loop {
@@ -153,7 +153,7 @@ impl Readiness {
             if is_drained || has_lost_quorum {
                 self.lock_closing_token().cancel();
             }
-            // The new token comes before the new listener, or the first connections would be closed.
+            // Replace the token before reopening the listener, or the first connections would be closed.
             if !is_drained && self.lock_closing_token().is_cancelled() {
                 *self.lock_closing_token() = self.stop.child_token();
             }
@@ -188,7 +188,7 @@ impl Readiness {
                 }
             }
             *listener = None;
-            // A bound socket refuses connections, and keeps the system from using the port for others.
+            // Bind without listening, which refuses connections but keeps the port reserved.
             let socket = bind(self.address.bound);
             let resumed = drained.wait_for(|is_drained| !is_drained);
             self.stop.run_until_cancelled(resumed).await?.ok()?;

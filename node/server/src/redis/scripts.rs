@@ -26,7 +26,7 @@ use super::{
     quotas::FIRST_TIME_SLICE,
 };
 
-/// The most bytes of compiled scripts.
+/// The maximum bytes of compiled scripts.
 const CACHE_BYTES: usize = 8 << 20;
 /// The memory of an entry in the cache, in addition to its script.
 const ENTRY_BYTES: usize = 192;
@@ -38,7 +38,7 @@ const TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone, Default)]
 pub(super) struct SlowScriptTime(Arc<AtomicU64>);
 
-/// The deadline of a script that must wait for a slow thread at once.
+/// A deadline that has already passed, which rolls a script back and defers it to a slow thread.
 #[derive(Debug)]
 struct ExpiredDeadline;
 
@@ -56,12 +56,12 @@ impl SlowScriptTime {
     /// Returns the step that runs `call`.
     pub(super) fn script_command(&self, caller: Arc<RedisCaller>, call: ScriptCall) -> KeyCommand {
         let spent_ms = self.0.clone();
-        // Any script may be expensive, so none runs on a thread that serves requests.
+        // Declare the maximum size, so that a script, which may be expensive, never runs on a request thread.
         KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
             if !call.writes() && caller.disconnected.is_cancelled() {
                 return error_reply(&client_gone_error());
             }
-            // An error would let the rest of a transaction take effect. This undoes all of it.
+            // Roll back through an expired deadline. An error would let the rest of a transaction apply.
             if caller.aborted.is_cancelled() {
                 env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
@@ -74,14 +74,14 @@ impl SlowScriptTime {
                     "TRYAGAIN earlier scripts of this client took too long; nothing was applied";
                 return Reply::Error(message.to_owned());
             }
-            // A pipeline of slow scripts must not take the first time slice once for each of them.
+            // After one slow script, the later scripts of the pipeline skip the first time slice.
             if left < TIME_MAX && first_slice.is_some() {
                 env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
             let began = Instant::now();
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
-            // A run in its first time slice counts its CPU time, which a busy machine does not stretch.
+            // Measure a first time slice by its CPU deadline, because a busy machine inflates wall time.
             let took = match first_slice {
                 Some(first_slice) if first_slice.has_passed() => {
                     began.elapsed().min(FIRST_TIME_SLICE)
@@ -114,8 +114,8 @@ fn compile(source: Bytes) -> Result<Script, Reply> {
     compiler.join().expect("a panic ends the process")
 }
 
-/// The scripts of each user, by their SHA-1. They are not stored, and other nodes do not hear of
-/// them: clients send a script again after `NOSCRIPT`.
+/// Each user's compiled scripts, by SHA-1. They are neither persisted nor replicated, because clients resend
+/// a script after `NOSCRIPT`.
 pub(super) struct Scripts(Mutex<ScriptCache>);
 
 type ScriptCache = FairCache<String, Arc<Script>>;
@@ -184,7 +184,7 @@ impl Scripts {
         })
     }
 
-    /// Answers `SCRIPT`.
+    /// Handles `SCRIPT`.
     pub(super) async fn on_script(
         &self,
         keys: &KeyQueues,
@@ -217,7 +217,7 @@ impl Scripts {
                 }
                 Ok(Reply::OK)
             }
-            // Every script ends by itself, and holds up only its own key.
+            // There is no need to kill a script: each has a time limit, and blocks only its own key.
             (b"kill", []) => Err(Reply::Error(
                 "NOTBUSY No scripts in execution right now.".to_owned(),
             )),

@@ -7,7 +7,7 @@ use super::{frontend::RedisFrontend, info::REDIS_VERSION};
 
 /// The maximum length of a connection's name, in bytes.
 const NAME_BYTES_MAX: usize = 1 << 10;
-/// The most patterns of one `CONFIG GET`.
+/// The maximum number of patterns of one `CONFIG GET`.
 const PATTERNS_MAX: usize = 64;
 
 /// The id, name, RESP version and selected database of a connection.
@@ -39,7 +39,7 @@ impl ClientState {
             let message = "Client names cannot contain spaces, newlines or special characters.";
             return Err(Reply::error(message));
         }
-        // A slice would keep the memory of its whole command.
+        // Copy the name, because a slice would keep the whole command's buffer alive.
         self.name = Bytes::copy_from_slice(name);
         Ok(())
     }
@@ -67,7 +67,7 @@ const ENCODING_SETTINGS: [&str; 5] = [
     "lazyfree",
 ];
 
-/// Answers `PING`. `database` is `None` outside the user's grant, so the answer tells nothing of its bucket.
+/// Handles `PING`. `database` is `None` if the user has no access, so the reply reveals nothing about it.
 pub(super) fn on_ping(
     frontend: &RedisFrontend,
     database: Option<u32>,
@@ -81,7 +81,7 @@ pub(super) fn on_ping(
     frontend.readiness.check_database(database).map(|()| reply)
 }
 
-/// Answers `TIME` with the cluster's time: seconds and microseconds.
+/// Handles `TIME` with the cluster's time: seconds and microseconds.
 pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
     let now_ms = frontend.host.cluster_time_ms().ok_or_else(clock_unsynced)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
@@ -90,7 +90,7 @@ pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
     ))
 }
 
-/// Answers `FUNCTION`. No functions are stored, so flushing them succeeds.
+/// Handles `FUNCTION`. No functions are stored, so flushing them succeeds.
 pub(super) fn on_function(args: &[Bytes]) -> Result<Reply, Reply> {
     if args[0].eq_ignore_ascii_case(b"flush") {
         return Ok(Reply::OK);
@@ -98,7 +98,7 @@ pub(super) fn on_function(args: &[Bytes]) -> Result<Reply, Reply> {
     Err(Reply::error("functions are not supported; use EVAL"))
 }
 
-/// The answer to `HELLO`.
+/// The response to `HELLO`.
 pub(super) fn hello_reply(client: &ClientState) -> Reply {
     let id = i64::try_from(client.id).unwrap_or(i64::MAX);
     let pair = |name: &str, value| (Reply::text(name), value);
@@ -113,7 +113,7 @@ pub(super) fn hello_reply(client: &ClientState) -> Reply {
     ])
 }
 
-/// Returns as much of a word as an error may repeat.
+/// Truncates an argument for quoting in an error message.
 fn truncate_arg(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
 }
@@ -135,7 +135,7 @@ pub(super) fn on_client(client: &mut ClientState, args: &[Bytes]) -> Result<Repl
         (b"setname", [name]) => client.set_name(name).map(|()| Reply::OK),
         // These give the client library's name, version and capabilities. Accept and ignore them.
         (b"setinfo", [_, _]) | (b"capa", [_, ..]) => Ok(Reply::OK),
-        // No client is evicted for its memory, and no key records its last use.
+        // No-ops: clients are never evicted for their memory use, and keys have no access time.
         (b"no-evict" | b"no-touch", [mode]) => match &mode.to_ascii_lowercase()[..] {
             b"on" | b"off" => Ok(Reply::OK),
             _ => Err(Reply::error("syntax error")),

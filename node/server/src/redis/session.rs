@@ -44,15 +44,15 @@ use crate::{
     observe::audit::{self, AuditEntry},
 };
 
-/// The most steps of one command that are in progress at a time.
+/// The maximum number of steps of one command that are in progress at a time.
 const CONCURRENT_STEPS_MAX: usize = 256;
-/// This many steps of a command need no permit, so no command waits for another.
+/// This many concurrent steps of a command need no permit, so every command can make progress.
 const UNMETERED_STEPS: usize = 4;
-/// The memory of a command or step in progress, in addition to its words.
+/// The memory of a command or step in progress, in addition to its arguments.
 pub(super) const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
-/// The most memory for the arguments of a blocking pop, which may be kept for ever.
+/// The size limit of a blocking pop's arguments, which may stay in memory indefinitely.
 pub(super) const POP_ARGS_BYTES_MAX: usize = 32 << 10;
-/// After this time, a command that needs many requests starts no further one.
+/// A command that needs many requests starts no new ones after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The state of one Redis connection.
@@ -70,7 +70,7 @@ pub(super) struct RedisSession {
     pub(super) watch: WatchState,
     handle: Arc<ConnectionHandle>,
     user: Option<Principal>,
-    /// Marks the changes of access against which the subscriptions have not been checked.
+    /// Signals changes of the access table, after which the subscriptions must be rechecked.
     access_changes: watch::Receiver<()>,
     /// The role that the current command needs on the selected database while it runs.
     pub(super) database_role: Option<Role>,
@@ -78,7 +78,7 @@ pub(super) struct RedisSession {
     command_start: Instant,
     /// True if the current command has no effect but its reply.
     is_read_only: bool,
-    /// What the commands in progress touch, and the number of replies up to the last of them.
+    /// The footprint of the commands in progress, and the reply count at which they have all completed.
     in_flight: Option<(KeyFootprint, u64)>,
     slow_script_time: SlowScriptTime,
 }
@@ -229,7 +229,7 @@ impl RedisSession {
         let depends_on_grant =
             self.subscriber.is_subscribed() && self.user.as_ref().is_some_and(|user| user.scoped);
         loop {
-            // Biased: no message passes after its grant has gone.
+            // Biased: check access first, so that no message is delivered after its grant is revoked.
             tokio::select! {
                 biased;
                 Ok(()) = self.access_changes.changed(), if depends_on_grant => {
@@ -275,7 +275,7 @@ impl RedisSession {
         command: &'static CommandSpec,
         argv: &[Bytes],
     ) -> Result<&'static CommandSpec, Reply> {
-        // A transaction must fail as a whole, so its scripts are refused when they are queued.
+        // A transaction must fail as a whole, so its scripts are rejected when they are queued.
         if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
             self.frontend.scripts()?;
         }
@@ -316,7 +316,7 @@ impl RedisSession {
         Ok(AuditEntry::begin(self.principal()?, action))
     }
 
-    /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
+    /// Waits for the earlier pipelined commands, if overtaking them could be observed.
     async fn await_predecessors(
         &mut self,
         command: &CommandSpec,
@@ -328,7 +328,7 @@ impl RedisSession {
         let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
             (Handler::Key(..), _) => (command.queue_key(argv), command.writes()),
-            // A connection with slow scripts gets one thread at a time, like everybody else.
+            // Serialize a connection that has run slow scripts, so that it uses one thread at a time.
             _ if !self.slow_script_time.is_zero() => return self.drain_pipeline().await,
             (Handler::Script(_), _) => (command.queue_key(argv), command.writes()),
             (Handler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
@@ -336,12 +336,12 @@ impl RedisSession {
             }
             _ => return self.drain_pipeline().await,
         };
-        // The members of a key in a sorted bucket have a queue each.
+        // In a sorted bucket, each member has its own queue, so sharing a key does not order commands.
         let key = key.filter(|key| {
             check_key(key).is_ok() && self.frontend.key_queues.has_one_record_per_key(database)
         });
         let mut footprint = KeyFootprint {
-            // An idle connection keeps this key, and must not keep the memory of its command.
+            // Copy the key, so that an idle connection does not keep the command's buffer alive.
             key: key.map(|key| (database, Bytes::copy_from_slice(key))),
             writes,
         };
@@ -393,8 +393,8 @@ impl RedisSession {
         ))
     }
 
-    /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the
-    /// node stops.
+    /// Fails if the current command has lost its grant or timed out, if it is a read whose client has
+    /// disconnected, or if the node is stopping.
     pub(super) fn check_may_continue(&self) -> Result<(), Reply> {
         if let Some(role) = self.database_role {
             self.check_database_access(self.client.database, role)?;
@@ -431,7 +431,7 @@ impl RedisSession {
             .responses
             .user_share(&self.caller.user)
             .charge(0);
-        // Steps start in groups, which share messages and syncs: once half of the last ones have ended.
+        // Start steps in groups, which share messages and syncs, whenever half of the running ones finish.
         let mut refill_at = 0;
         loop {
             let width = (self.frontend.pipeline_window() / COMMAND_OVERHEAD_BYTES)
@@ -475,7 +475,7 @@ impl RedisSession {
                     self.frontend.no_memory_error()
                 }
             };
-            // The reply's own size is bounded by that of the command, which is counted already.
+            // Exclude the fixed size of each `Reply`: it is bounded by the command, which is already charged.
             bytes += reply.memory_bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
             let mut status = self.frontend.check_reply_size(bytes);
@@ -498,7 +498,7 @@ impl RedisSession {
                 has_failed = true;
                 replies.push(error);
             }
-            // A failed read frees its values at once, and need not wait for its other steps.
+            // A failed read frees its values immediately, and need not wait for its other steps.
             if has_failed && !writes {
                 return Vec::from_iter(replies.pop());
             }
@@ -544,9 +544,9 @@ impl RedisSession {
             .await
     }
 
-    /// Refuses a command that needs the cluster while the node starts. Commands that only change the state
-    /// of the connection are never refused for this: a client that missed the error of `SELECT` or `MULTI`
-    /// would go on in the wrong state.
+    /// Rejects a command that needs the cluster while the node is starting. Commands that only change the
+    /// connection's state skip this check: a client that missed an error from `SELECT` or `MULTI` would
+    /// continue in the wrong state.
     pub(super) fn check_ready(&self) -> Result<(), Reply> {
         let host = &self.frontend.host;
         if host.is_ready() || host.is_draining() {
@@ -593,7 +593,7 @@ impl RedisSession {
                 error("WRONGPASS invalid username-password pair or user is disabled.")
             })?;
         let principal = user.principal.clone();
-        // Otherwise the subscriptions of the earlier user would outlive its revocation.
+        // Drop the previous user's subscriptions, which would otherwise survive that user's revocation.
         if self
             .user
             .as_ref()

@@ -1,4 +1,4 @@
-//! Answers `SLOWLOG` with the slow and failed requests of the whole cluster.
+//! Handles `SLOWLOG` with the slow and failed requests of the whole cluster.
 
 use std::{cmp::Reverse, sync::atomic::Ordering};
 
@@ -64,13 +64,13 @@ async fn fetch_slow_requests(
     Ok(requests)
 }
 
-/// Returns a number that grows with time, and is the same on all nodes. Tools skip the ids that they know.
+/// Returns an entry id that increases with time and is the same on all nodes, since tools deduplicate by it.
 const fn id(request: &SlowRequest) -> u64 {
     let micros = request.ended_ms.saturating_mul(1_000);
     micros.saturating_add(request.micros % 1_000)
 }
 
-/// Returns id, time, microseconds, words, and what Redis calls the address and the name of the client.
+/// Builds a `SLOWLOG` entry. The node and the user take the place of the client's address and name.
 fn entry(request: &SlowRequest) -> Reply {
     let number = |number: u64| Reply::Integer(number.try_into().unwrap_or(i64::MAX));
     let mut argv = vec![

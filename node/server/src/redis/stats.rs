@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use data_encoding::HEXLOWER;
 
-/// What the Redis interface of this process has done since its start.
+/// The Redis front end's counters since the process started.
 #[derive(Debug, Default)]
 pub(super) struct Stats {
-    /// Names this process. Tools notice a restart by it.
+    /// A random id of this process, by which monitoring tools detect a restart.
     pub(super) run_id: String,
     pub(super) commands: AtomicU64,
     pub(super) connections: AtomicU64,
-    /// The connections that were refused at the limit.
+    /// The connections that were rejected at the limit.
     pub(super) rejected: AtomicU64,
     /// The clients that wait in a blocking command now.
     pub(super) blocked: AtomicUsize,

@@ -1,7 +1,7 @@
-//! Describes the nodes to clients for Redis Cluster and for Sentinel, so that they go on when one fails.
+//! Emulates the topology commands of Redis Cluster and Sentinel, so that their clients can fail over.
 //!
-//! Every node serves every key. So the answers here only spread the clients, and nodes need not agree on
-//! them: a client that follows an old answer is served all the same, and never sees `MOVED`.
+//! Every node serves every key, so these responses only spread the load, and nodes need not agree on them. A
+//! client with an outdated topology is still served, and never sees `MOVED`.
 //!
 //! A cluster client learns of one master for each serving node, with an equal share of the hash slots. A
 //! Sentinel client learns that the node it has asked is the master, and that the others are sentinels. It
@@ -19,8 +19,8 @@ use crate::host::service_status::ServiceStage;
 
 /// The number of hash slots of Redis Cluster.
 const HASH_SLOTS: usize = 16_384;
-/// The names that `SENTINEL MASTERS` lists, in which redis-py looks for its own. The other subcommands
-/// take any name.
+/// The names that `SENTINEL MASTERS` lists, which redis-py searches for its service name. The other
+/// subcommands accept any name.
 const MASTER_NAMES: [&str; 2] = ["mymaster", "quorate"];
 
 /// A node that serves Redis clients now.
@@ -58,7 +58,7 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
             port: own.bound.port(),
             is_me: true,
         }),
-        // A draining node knows the others well. One that starts or is cut off does not.
+        // A draining node has a reliable list of peers; a starting or partitioned node does not.
         Err(_)
             if frontend.host.service_status().stage == ServiceStage::Draining
                 && !nodes.is_empty() => {}
@@ -90,7 +90,7 @@ fn map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     Reply::Map(fields.into_iter().map(pair).collect())
 }
 
-/// Answers `CLUSTER`.
+/// Handles `CLUSTER`.
 pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Reply, Reply> {
     let epoch = frontend.host.ring_epoch();
     match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
@@ -175,7 +175,7 @@ fn cluster_info(nodes: usize, epoch: u64) -> String {
     )
 }
 
-/// Answers `SENTINEL`.
+/// Handles `SENTINEL`.
 pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Reply, Reply> {
     let nodes = serving_nodes(frontend)?;
     let master = nodes.iter().find(|node| node.is_me).unwrap_or(&nodes[0]);
@@ -208,7 +208,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
         (b"masters", []) => Ok(Reply::Array(
             MASTER_NAMES.map(Reply::text).map(described).into(),
         )),
-        // Clients check that a replica calls itself one, and every node is a master.
+        // List no replicas: clients verify a replica's role, and every node reports itself as a master.
         (b"replicas" | b"slaves", [_]) => Ok(Reply::Array(Vec::new())),
         (b"sentinels", [_]) => {
             let other =
@@ -221,14 +221,14 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
     }
 }
 
-/// Answers `ROLE`: a master without replicas.
+/// Handles `ROLE`: a master without replicas.
 pub(super) fn on_role() -> Reply {
     let replicas = Reply::Array(Vec::new());
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
-/// Answers `WAIT` at once, with the copies beyond the first that every acknowledged write to the database
-/// has. More copies usually follow, but no node reports them.
+/// Handles `WAIT` without waiting. Returns the number of copies, beyond the first, that every acknowledged
+/// write to the database has. More copies usually follow, but no node reports them.
 pub(super) fn on_wait(
     frontend: &RedisFrontend,
     database: u32,

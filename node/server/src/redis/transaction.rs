@@ -1,4 +1,4 @@
-//! The commands between `MULTI` and `EXEC`, and the rules for which of them may be together.
+//! Queues the commands between `MULTI` and `EXEC`, and checks which of them may be combined.
 //!
 //! Commands on one key are one atomic step. Commands without a key, such as `PUBLISH`, may be among them.
 //! Anything else makes the transaction a batch, which is not atomic and needs `redis_multi = "in-order"`.
@@ -11,18 +11,18 @@ use quorate_redis::{
 
 use crate::{config::RedisMulti, memory::pool::SMALL_LEASE_BYTES};
 
-/// The memory of a queued command and its step, in addition to its words.
+/// The memory of a queued command and its step, in addition to its arguments.
 const QUEUED_OVERHEAD_BYTES: usize = 256;
 
 /// The memory that the commands queued since `MULTI` occupy.
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueuedBytes {
     pub(super) total: usize,
-    /// The part of the small commands. A large command is counted by a lease of its own.
+    /// The bytes of the small commands within `total`. Each large command has its own lease.
     pub(super) small_commands: usize,
 }
 
-/// What `WATCH` has asked of the next `EXEC`.
+/// The condition that `WATCH` has set for the next `EXEC`.
 #[derive(Default)]
 pub(super) enum WatchState {
     #[default]
@@ -32,7 +32,7 @@ pub(super) enum WatchState {
         database: u32,
         key: Bytes,
         version: u64,
-        /// The id of the bucket. An absent key has the version 0 in every bucket.
+        /// Detects a replaced bucket, which `version` cannot: an absent key has version 0 in every bucket.
         bucket_id: u64,
     },
     /// `WATCH` failed. Many clients do not look at its reply, so `EXEC` must fail too.
@@ -55,12 +55,12 @@ pub(super) struct Transaction {
     pub(super) key: Option<Bytes>,
     pub(super) is_multi_key: bool,
     pub(super) bytes: QueuedBytes,
-    /// True if a command was refused while queuing, so that `EXEC` must fail.
+    /// True if a command was rejected while queuing, so that `EXEC` must fail.
     pub(super) is_aborted: bool,
 }
 
-/// Returns the error for something that would need atomicity across keys. It is no `CROSSSLOT`, which would
-/// send people to hash tags.
+/// Returns the error for an operation that needs atomicity across keys. It avoids `CROSSSLOT`, which would
+/// wrongly suggest hash tags as a fix.
 pub(super) fn multi_key_error(why: &str) -> Reply {
     Reply::error(&format!(
         "only one key changes at a time, {why}; nothing was applied"
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether the commands are a batch, or the first refusal.
+    /// Returns whether the commands are a batch, or the first rejection.
     fn queue(commands: &str, watch: &WatchState, setting: RedisMulti) -> Result<bool, String> {
         let mut transaction = Transaction::default();
         for command in commands.split(", ") {

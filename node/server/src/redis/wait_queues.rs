@@ -24,16 +24,17 @@ use super::{
 };
 use crate::memory::pool::{Permit, Permits};
 
-/// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
+/// The maximum number of keys for which clients wait. The other half of the node's waiters is left to other
+/// interfaces.
 const QUEUES_MAX: usize = 8_192;
-/// The most waiters in all wait queues together.
+/// The maximum number of waiters in all wait queues together.
 const WAITERS_MAX: usize = 65_536;
 /// How long one request waits for a value, in milliseconds.
 const WAIT_MS: u32 = 30_000;
 /// The pause after a wait that failed for a transient reason, such as the death of a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// A bucket, a key, and whether the clients want a sorted set. Those do not queue behind clients of a list.
+/// A bucket, a key, and whether the pop is on a sorted set. List and sorted-set pops queue separately.
 type WaitQueueKey = (String, Bytes, bool);
 /// The first client of a wait queue holds this lock. It is fair.
 type HeadLock = Arc<tokio::sync::Mutex<()>>;
@@ -80,7 +81,7 @@ impl WaitQueues {
         key: &[u8],
         is_zset: bool,
     ) -> Option<Waiter<'_>> {
-        // A slice would keep the connection's whole buffer alive.
+        // Copy, because a slice would keep the connection's whole buffer alive.
         let name = (bucket.to_owned(), Bytes::copy_from_slice(key), is_zset);
         let mut table = self.table();
         let permit = self.waiter_permits.try_acquire(user)?;
@@ -109,7 +110,7 @@ impl Waiter<'_> {
     }
 
     /// Waits until this waiter is the first of its wait queue, and the key has a value. It stays the first
-    /// until it is dropped, also if a client of another node takes the value. With `has_wrong_type`, the
+    /// until it is dropped, even if a client of another node takes the value. With `has_wrong_type`, the
     /// value that ended the last wait does not count. Fails if this node loses the bucket's quorum.
     pub(super) async fn await_turn_and_value(
         mut self,

@@ -1,4 +1,4 @@
-//! The answers to `top` and `slow` as JSON.
+//! The responses to `top` and `slow` as JSON.
 
 use quorate_wire::{SlowReport, SlowRequest, TopReport};
 use schemars::JsonSchema;
@@ -6,25 +6,26 @@ use serde::Serialize;
 
 use super::{data::NameView, text::rfc3339};
 
-/// How many slow requests are shown if nobody names a limit.
+/// The default number of slow requests to list.
 pub const DEFAULT_SLOW_LIMIT: u32 = 20;
 
-/// Converts a rate per minute, and rounds it to hundredths.
+/// Converts a rate per minute to a rate per second, rounded to hundredths.
 #[expect(clippy::cast_precision_loss, reason = "rates are far below 2^52")]
 pub fn per_second(per_minute: u64) -> f64 {
     (per_minute as f64 / 0.6).round() / 100.0
 }
 
-/// Where the load of the cluster goes. Each list begins with its highest figure.
+/// The busiest keys, buckets and users, and the largest keys. Each list is in descending order.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct TopView<'a> {
-    /// The busiest keys of the last 5 to 10 seconds. Beyond 256 bytes, `…` and a hash stand for the rest.
+    /// The busiest keys of the last 5 to 10 seconds. A key is cut after 256 bytes, followed by `…` and a
+    /// hash.
     keys: Vec<BusyKeyView<'a>>,
     buckets: Vec<BusyBucketView<'a>>,
     users: Vec<BusyUserView<'a>>,
     /// The largest keys that were read or written in the last 5 to 10 minutes.
     largest: Vec<LargeKeyView<'a>>,
-    /// The nodes that did not answer.
+    /// The nodes that did not respond.
     #[serde(rename = "silent")]
     unresponsive: &'a [String],
 }
@@ -91,9 +92,9 @@ impl<'a> TopView<'a> {
 /// Slow and failed requests of the last 15 minutes.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct SlowView<'a> {
-    /// The slowest comes first.
+    /// The requests, slowest first.
     requests: Vec<SlowRequestView<'a>>,
-    /// The nodes that did not answer.
+    /// The nodes that did not respond.
     #[serde(rename = "silent")]
     unresponsive: &'a [String],
 }
@@ -107,12 +108,12 @@ struct SlowRequestView<'a> {
     user: &'a str,
     /// The node that has served the request.
     node: &'a str,
-    /// The node that the client has asked, if that is another one.
+    /// The node that the client contacted, if it forwarded the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     forwarded_by: Option<&'a str>,
     ended_at: String,
     seconds: f64,
-    /// Names of nodes, and `disk of NODE`. The longest wait comes first.
+    /// What the request waited for, longest first: node names, or `disk of NODE`.
     waited_for: &'a [String],
     /// The code of the error, or `cancelled`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::{health::conditions, text::rfc3339};
 
-/// The answer to `cluster status`.
+/// The response to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
@@ -119,8 +119,8 @@ impl<'a> SiteView<'a> {
     }
 }
 
-/// Combines what the nodes of two sites report about each other. During a network partition, only one side
-/// answers.
+/// Combines the lag that the nodes of two sites report about each other. During a network partition, only one
+/// side's reports are available.
 fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
     let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
         let lags = nodes
@@ -136,7 +136,7 @@ fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<Si
         .map(|side| side.iter().map(|lag| lag.behind_keys).sum());
     Some(SiteLag {
         site: other.to_owned(),
-        // One pair that has never agreed leaves the age unknown.
+        // The age is unknown if any pair of replicas has never been in sync.
         agreed_seconds_ago: ages.reduce(|a, b| Some(a?.max(b?)))?,
         behind_keys: keys.max().unwrap_or(0),
     })
@@ -256,7 +256,7 @@ impl<'a> NodeView<'a> {
     }
 }
 
-/// The answer to `bucket list`.
+/// The response to `bucket list`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct BucketsView<'a> {
     /// All buckets, with their settings.
@@ -296,7 +296,7 @@ impl<'a> BucketView<'a> {
     }
 }
 
-/// Whether all replicas agree: the answer to `repair` and `cluster wait-converged`.
+/// Whether all replicas agree: the response to `repair` and `cluster wait-converged`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct SyncView<'a> {
     converged: bool,
@@ -308,7 +308,7 @@ pub struct SyncView<'a> {
 impl<'a> SyncView<'a> {
     /// Creates the view of a repair report.
     pub fn new(reply: &'a RepairReport) -> Self {
-        // In JSON, a pair of replicas without an error has an empty string as `trouble`, not null.
+        // In JSON, `trouble` (the pair's last error) is an empty string instead of null if there is none.
         let to_view = |pair: &PairStatus| PairStatus {
             trouble: Some(pair.trouble.clone().unwrap_or_default()),
             ..pair.clone()

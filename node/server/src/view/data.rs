@@ -1,4 +1,4 @@
-//! Keys, values and versions as JSON, and the answers to reads, writes and `explain`.
+//! Keys, values and versions as JSON, and the responses to reads, writes and `explain`.
 
 use std::{collections::BTreeMap, ops::Not};
 
@@ -188,7 +188,7 @@ const fn is_zero(count: &u8) -> bool {
     *count == 0
 }
 
-/// The answer to a read.
+/// The response to a read.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ReadView<'a> {
     #[serde(flatten)]
@@ -247,7 +247,7 @@ impl<'a> ItemView<'a> {
         Self::new(&QuerySource::Index(String::new()), item)
     }
 
-    /// Creates the view of what a query of `source` has found. An item always has a sort key, a hit a key.
+    /// Creates the view of a query result. A collection item always shows its sort key, an index hit its key.
     pub fn new(source: &QuerySource, item: &'a QueryItem) -> Self {
         let is_hit = matches!(source, QuerySource::Index(_));
         Self {
@@ -261,7 +261,7 @@ impl<'a> ItemView<'a> {
     }
 }
 
-/// The answer to a write.
+/// The response to a write.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct WriteView<'a> {
     #[serde(flatten)]
@@ -280,7 +280,7 @@ pub struct WriteView<'a> {
     /// The sum after an increment.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
-    /// True if the write succeeded, but the response had no room for the key's values. `context` is then
+    /// True if the write succeeded, but the response had no space for the key's values. `context` is then
     /// empty, so read the key before replacing them.
     #[serde(skip_serializing_if = "Not::not")]
     values_omitted: bool,
@@ -289,7 +289,7 @@ pub struct WriteView<'a> {
 impl<'a> WriteView<'a> {
     /// Creates the view of an acknowledged write of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a Name, reply: &'a WriteReply) -> Self {
-        // The number of a document's patch counts fields for the Redis port, and is no sum.
+        // For a document patch, `number` is a field count for Redis, so do not show it as a counter value.
         let first_value = reply
             .siblings
             .first()
@@ -343,7 +343,7 @@ struct HintView<'a> {
     clock: ClockView<'a>,
 }
 
-/// The answer to `explain`: where a key lives, and what each replica holds.
+/// The response to `explain`: where a key lives, and what each replica holds.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ExplainView<'a> {
     #[serde(flatten)]

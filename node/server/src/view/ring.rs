@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::health::stall_reasons;
 
-/// The answer to `ring show`: the replicas of every partition.
+/// The response to `ring show`: the replicas of every partition.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct RingView<'a> {
     /// The ring's epoch, which rises with every step of a change.
@@ -21,7 +21,7 @@ pub struct RingView<'a> {
     /// All partitions, in order.
     pub partitions: Vec<ReplicasView>,
     nodes: Vec<MemberView<'a>>,
-    /// The site of the buckets that have only an n, if there are several.
+    /// The site of buckets that have an `n` but no placement. Absent if there is only one site.
     #[serde(skip_serializing_if = "Option::is_none")]
     home: Option<&'a str>,
     /// The replicas in each site, by the name of the placement.
@@ -122,7 +122,7 @@ fn node_name(ring: &Ring, node: NodeId) -> String {
         .map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 
-/// A partition whose owners change: the nodes that give it up, and the nodes that receive it.
+/// A partition whose owners change, with the nodes that lose it and the nodes that receive it.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct MovingView {
     partition: u32,
@@ -182,7 +182,7 @@ fn overlapping_owners(
     lists.flatten().collect()
 }
 
-/// The answer to `ring plan`: the effects and the cost of the staged changes.
+/// The response to `ring plan`: the effects and the cost of the staged changes.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct PlanView<'a> {
     epoch: u64,
@@ -256,7 +256,7 @@ pub fn ppm_to_fraction(ppm: u64) -> f64 {
     ppm as f64 / 1e6
 }
 
-/// The answer to `ring transfers`: the progress of each member.
+/// The response to `ring transfers`: the progress of each member.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct TransfersView<'a> {
     epoch: u64,
@@ -269,7 +269,7 @@ pub struct TransfersView<'a> {
 }
 
 impl<'a> TransfersView<'a> {
-    /// Creates the view of the transfers in a ring answer.
+    /// Creates the view of the transfers in a ring response.
     pub fn new(status: &'a RingStatus) -> Self {
         Self {
             epoch: status.epoch,

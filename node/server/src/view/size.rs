@@ -1,14 +1,14 @@
 //! The size of a bucket as JSON, worked out from the start of its listing and a sample of its values.
 //!
-//! A listing is in the order of tokens, which are hashes. So its start is a random sample of the keys, and
-//! the token that it has reached says which share of them it has seen.
+//! A listing is ordered by token, which is a hash. Its beginning is therefore a random sample of the keys,
+//! and the last token indicates which fraction of all keys has been listed.
 
 use quorate_ring::Token;
 use quorate_wire::KeyItem;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// With fewer keys than this, the start of a listing says too little about the rest.
+/// The minimum number of listed keys from which the total is extrapolated.
 const ESTIMATE_KEYS_MIN: usize = 100;
 
 /// What a bucket holds, without replicas, deleted keys and expired values.
@@ -22,7 +22,7 @@ pub(crate) struct SizeView {
     bytes: Amount,
 }
 
-/// A number, and how far to trust it.
+/// A count with its accuracy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 struct Amount {
     /// The number.
@@ -30,7 +30,7 @@ struct Amount {
     accuracy: Accuracy,
 }
 
-/// `exact`: all was counted. `estimate`: scaled up from a sample. `at_least`: a part was counted.
+/// `exact`: fully counted. `estimate`: extrapolated from a sample. `at_least`: a lower bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Accuracy {
@@ -64,7 +64,7 @@ impl SizeView {
         let is_representative =
             collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
         let ([keys, items], accuracy) = match last_token {
-            // An item without a digest has too many damaged copies, and may not exist.
+            // An item without a digest has too many corrupt copies, and may not exist.
             None if listed.iter().any(|item| item.digest.is_none()) => (seen, Accuracy::Estimate),
             None => (seen, Accuracy::Exact),
             Some(token) if is_representative => {

@@ -25,7 +25,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         Err(_) => humantime::parse_duration(text)
             .map_err(|_| format!("{text:?} is not a duration like 250ms, 5s, 2m, 1h or 7d"))?,
     };
-    // Refuse instead of rounding: a time to live rounded to 0 ms would mean that the value never expires.
+    // Reject instead of rounding: a time to live rounded to 0 ms would mean that the value never expires.
     match u64::try_from(duration.as_millis()) {
         Ok(ms) if Duration::from_millis(ms) == duration => Ok(duration),
         Ok(_) => Err(format!("{text:?} is not a whole number of milliseconds")),

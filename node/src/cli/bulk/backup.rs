@@ -1,7 +1,7 @@
-//! `quorate backup`: copies buckets into files, while the cluster serves.
+//! `quorate backup`: copies buckets into files while the cluster stays online.
 //!
-//! The command reads every key as an ordinary client does. A backup therefore has every write that
-//! was acknowledged before it began, but it is no snapshot of one moment.
+//! The command reads every key as an ordinary client does. A backup therefore contains every write that was
+//! acknowledged before it began, but it is not a point-in-time snapshot.
 
 mod access;
 mod changed_keys;
@@ -127,7 +127,7 @@ impl BackupArgs {
         }
     }
 
-    /// Runs the backup. A read that too few replicas answer is repeated for `retry_for`.
+    /// Runs the backup. A read that misses its quorum is retried for `retry_for`.
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -235,8 +235,8 @@ impl BackupArgs {
         Ok(manifest)
     }
 
-    /// Checks that an interrupted backup matches the cluster and the options. Options that are left
-    /// out match anything, except for the recipients.
+    /// Checks that an interrupted backup matches the cluster and the options. Omitted options are not
+    /// compared, except for the encryption recipients.
     fn check_resumable(
         &self,
         client: &Client,
@@ -381,7 +381,7 @@ impl BucketCopy {
         }
     }
 
-    /// Copies the bucket. `manifest` then lists the files that were written, also if a read has failed.
+    /// Copies the bucket. Afterwards `manifest` lists the files written, even if a read failed.
     async fn run(
         mut self,
         client: &Client,
@@ -429,7 +429,7 @@ impl BucketCopy {
         let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write(before, pages));
-        // The feed names a key once. So the read must see what a majority has.
+        // The change feed reports each change only once, so read from a majority to avoid a stale value.
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
@@ -469,7 +469,7 @@ impl BucketCopy {
             .as_ref()
             .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
         {
-            // A bucket that was created again refuses the cursor.
+            // The listing cursor may have been rejected because the bucket was dropped and recreated.
             check_same_bucket(client, &settings).await?;
         }
         read
@@ -580,7 +580,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     }
     let exit = totals.exit_code();
     out.print(totals.json(began), || {
-        let state = if exit == 0 { "ok" } else { "damaged" };
+        let state = if exit == 0 { "ok" } else { "corrupt" };
         let mut lines = vec![format!(
             "{state}  {} keys with {} values can be read, {}",
             totals.keys,

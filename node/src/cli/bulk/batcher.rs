@@ -14,17 +14,17 @@ use tokio::{
 
 use crate::cli::failure::Failure;
 
-/// How many keys must be in progress, so that a full batch is ready when another one ends.
+/// The number of keys processed concurrently: enough to have a full batch ready when another one finishes.
 pub(super) const KEYS_IN_PROGRESS: u16 = 2_048;
 const WRITE_BATCHES_MAX: usize = 3;
 const BATCH_KEYS_MIN: usize = 16;
 const BATCH_KEYS_MAX: usize = 512;
-/// Batches shrink if they take longer than this, so that a slow cluster answers within the timeout.
+/// Batches shrink if they take longer than this, so that a slow cluster responds within the timeout.
 const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
-/// The bytes that a batch of gets returns, if each finds the largest value that the bucket allows.
+/// The worst-case response size of a batch of gets, in which every value has the bucket's maximum size.
 const READ_BYTES: usize = 64 << 20;
 
-/// The batchers of one bucket. No two tasks may use them for the same key at once.
+/// The batchers of one bucket. Tasks must not submit concurrent requests for the same key.
 #[derive(Clone, Debug)]
 pub(crate) struct Batchers {
     pub(super) gets: Batcher<Get, GetReply>,
@@ -33,7 +33,7 @@ pub(crate) struct Batchers {
 }
 
 impl Batchers {
-    /// Starts their tasks, which end when the last clone is dropped.
+    /// Starts the background tasks, which exit when the last clone is dropped.
     pub(super) fn start(bucket: &BucketInfo) -> Self {
         let gets_max = READ_BYTES / bucket.value_bytes_max.max(1) as usize;
         Self {
@@ -44,7 +44,7 @@ impl Batchers {
     }
 }
 
-/// Sends operations of type `O` in batches. `R` is the reply to one.
+/// Sends operations of type `O` in batches. `R` is the response to a single operation.
 #[derive(Clone, Debug)]
 pub(super) struct Batcher<O, R> {
     queue: mpsc::Sender<(O, ReplySender<R>)>,
@@ -63,7 +63,7 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
             let mut keys = BATCH_KEYS_MIN;
             let mut next = Vec::new();
             while queued.recv_many(&mut next, keys).await > 0 {
-                // A command that has failed must not go on writing.
+                // Drop requests whose caller is gone, so that a failed command stops writing.
                 let live = next.drain(..).filter(|(_, caller)| !caller.is_closed());
                 let (operations, callers): (Vec<_>, Vec<_>) = live.unzip();
                 batches.spawn(async move {

@@ -1,4 +1,4 @@
-//! Records that a restore has started in a bucket, so that the same command may continue there.
+//! Marks a bucket as partly restored, so that the same restore may be repeated although the bucket has keys.
 //!
 //! Each bucket has one small file in the user's state directory, with a hash that names the input. It records
 //! no progress: the cluster may have changed since, so a repeated command checks every key again.
@@ -16,17 +16,17 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::cli::{failure::Failure, files::state_dir};
 
-/// The mark of an unfinished restore. A command also works if it cannot write the mark.
+/// The marker file of an unfinished restore. It is best-effort: the restore also runs without it.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoint {
     /// The file is locked while its command runs.
     file: Option<(PathBuf, File)>,
-    /// True if a key has failed for a reason that may pass.
+    /// True if writing any key has failed with a transient error.
     had_transient_failure: AtomicBool,
 }
 
 impl Checkpoint {
-    /// Marks the bucket as partly restored from `input`. `None` removes the mark.
+    /// Marks the bucket as partly restored from `input`. `None` removes the marker file.
     pub(super) async fn open(client: &Client, bucket: &BucketInfo, input: Option<&str>) -> Self {
         let file = path_for(client, bucket).await.and_then(|path| {
             let Some(input) = input else {
@@ -44,7 +44,7 @@ impl Checkpoint {
         }
     }
 
-    /// True if a command has begun to load this input into the bucket, and has stopped before its end.
+    /// True if a restore of `input` into the bucket was started, did not finish, and is no longer running.
     pub(super) async fn is_interrupted(client: &Client, bucket: &BucketInfo, input: &str) -> bool {
         path_for(client, bucket).await.is_some_and(|path| {
             fs::read_to_string(&path).is_ok_and(|text| text.starts_with(&hash(input)))
@@ -62,7 +62,7 @@ impl Checkpoint {
         }
     }
 
-    /// Deletes the files of a command that has read all its input, unless repeating it may write more.
+    /// Deletes the markers of a finished restore, unless a transient failure makes a repeat worthwhile.
     pub(super) fn finish<'a>(all: impl Iterator<Item = &'a Self> + Clone) {
         if !all
             .clone()
@@ -75,7 +75,7 @@ impl Checkpoint {
     }
 }
 
-/// Keeps a user from running the same import twice at once, which could duplicate siblings and counts.
+/// Prevents concurrent runs of the same import by one user, which could duplicate siblings and increments.
 pub(super) struct ImportLock {
     path: PathBuf,
     _file: File,
@@ -115,8 +115,8 @@ fn hash(input: &str) -> String {
     format!("{:032x}", xxh3_128(input.as_bytes()))
 }
 
-/// The name differs for another cluster, and for a bucket that was created again. A bucket whose id is
-/// unknown has no checkpoint.
+/// Returns the marker file's path, which is unique to the cluster and the bucket id, so a recreated bucket
+/// has a new one. `None` if the id is unknown.
 async fn path_for(client: &Client, bucket: &BucketInfo) -> Option<PathBuf> {
     let seed = raw::ring(client).await.ok()?.ring.seed();
     let name = format!("load-{seed:x}-{:x}", bucket.id?);

@@ -1,9 +1,9 @@
 //! `quorate export`: prints a bucket, in a form that `import` can read.
 //!
-//! In jsonl, a line is a record: a key with all its siblings, from which `import` makes the same
-//! key again. In tsv, a line has key, tab and value, and siblings follow one another. Values that do
-//! not fit into tsv are left out and reported: those with a newline or a CR at the end, and those
-//! whose key has a tab or newline.
+//! In JSONL, each line holds a key with all its siblings, so `import` can recreate the key exactly. In TSV,
+//! each line holds a key, a tab and a value, and siblings get consecutive lines. A value that TSV cannot
+//! represent is omitted and reported: it contains a newline or ends with CR, or its key contains a tab or a
+//! newline.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ struct TsvLineView<'a> {
 }
 
 impl ExportArgs {
-    /// Runs the export. A read that too few replicas answer is repeated for `retry_for`.
+    /// Runs the export. A read that misses its quorum is retried for `retry_for`.
     pub(crate) async fn run(
         &self,
         client: &Client,

@@ -21,7 +21,7 @@ use crate::cli::{
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long `--until-current` outlasts a stalled feed, unless `--timeout` says otherwise.
+/// How long `--until-current` waits for a stalled feed, unless `--timeout` is given.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Print every key of a bucket, and then each key that changes, as lines of an export. A line without
@@ -49,8 +49,8 @@ pub(crate) struct FeedArgs {
 }
 
 impl FeedArgs {
-    /// Outlasts nodes that are down: for `timeout` without progress. Without one, a feed that has no end
-    /// waits for ever.
+    /// Prints the feed, retrying while nodes are down, and fails after `timeout` without progress. Without a
+    /// timeout or `--until-current`, retries indefinitely.
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -127,7 +127,7 @@ impl FeedArgs {
         }
     }
 
-    /// Prints a page, and only then saves its cursor.
+    /// Prints a page and then saves its cursor, so that a crash cannot skip changes.
     fn print(&self, page: FeedReply, out: &mut Out) -> Result<(), Failure> {
         for change in page.changes {
             let line =
@@ -147,7 +147,6 @@ impl FeedArgs {
     }
 }
 
-/// Says why a page is stalled.
 fn stall_reason(page: &FeedReply) -> String {
     let reason = "at least one key cannot be read from a majority of its replicas";
     match &page.unresponsive[..] {
@@ -156,7 +155,7 @@ fn stall_reason(page: &FeedReply) -> String {
     }
 }
 
-/// Replaces the file in one step, so that a crash leaves the old cursor or the new one.
+/// Replaces the file atomically, so that a crash leaves either the old or the new cursor.
 fn save_cursor(path: &Path, cursor: &str) -> std::io::Result<()> {
     let folder = path
         .parent()

@@ -1,4 +1,4 @@
-//! `quorate import`: writes every line of a file, and repeats each write until it is acknowledged.
+//! `quorate import`: writes every line of a file, and retries each write until it is acknowledged.
 //!
 //! A line that `export` has written holds a key with all its siblings, and after the import the key has
 //! exactly these siblings. In other files, a line is a value.
@@ -9,7 +9,7 @@
 //! After success, every key has the value of its last line. Concurrent writes of other clients may stay as
 //! siblings. In a bucket with a time to live, a repeated import writes every line again, which renews it.
 //!
-//! The keys of a snapshot of Redis are written like the lines of an export.
+//! The keys of a Redis snapshot are written like the lines of an export.
 
 mod counter_value;
 mod detect;
@@ -58,8 +58,8 @@ use crate::cli::{
     terminal::output::{Out, note},
 };
 
-/// The number of keys that the import remembers, which takes 18 MiB. A later line with another key that came
-/// before costs one more request, and is not counted as a replacement.
+/// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
+/// untracked key costs one more request, and is not counted as a replacement.
 const SEEN_KEYS_MAX: usize = 1_800_000;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
@@ -109,9 +109,9 @@ pub(crate) struct ImportArgs {
     /// The database to import from a Redis snapshot; defaults to 0.
     #[arg(long, conflicts_with_all = ["format", "key"])]
     db: Option<u16>,
-    /// Load the whole file, then replace the bucket's contents with it. If any line is invalid,
-    /// nothing changes. During the load, the bucket serves reads but rejects writes. Not supported
-    /// for strong buckets. Use `bucket rollback` to undo a swap.
+    /// Bulk load the whole file, then replace the bucket's data with it. If any line is invalid, nothing
+    /// changes. During the bulk load, the bucket serves reads but rejects writes. Not supported for strong
+    /// buckets. Use `bucket rollback` to undo a swap.
     #[arg(long)]
     swap: bool,
     /// Number of lines to write concurrently. The writes are sent in batches.
@@ -119,7 +119,7 @@ pub(crate) struct ImportArgs {
     concurrency: u16,
 }
 
-/// An import that has found its bucket.
+/// The state of a running import.
 struct ImportRun<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
@@ -130,7 +130,7 @@ struct ImportRun<'a> {
     lines_read: Arc<AtomicU64>,
 }
 
-/// What an import that has read all its input prints, and its exit code.
+/// The final output and exit code of an import.
 struct ImportReport {
     json: Value,
     text: Vec<String>,
@@ -159,8 +159,8 @@ impl ImportArgs {
         self.file.as_os_str() == "-"
     }
 
-    /// Runs the import. The exit code is 0 only if every line was acknowledged. The write of one
-    /// line is repeated for `retry_for`, or without end if it is `None`.
+    /// Runs the import. The exit code is 0 only if every line was acknowledged. Each line's write is retried
+    /// for `retry_for`, or indefinitely if it is `None`.
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -190,7 +190,7 @@ impl ImportArgs {
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
             return Err(Failure::usage(message));
         }
-        // A pipe may be silent for long. Signals and the lease of a load need this thread meanwhile.
+        // Reading a pipe can block, and this thread must stay free for signals and bulk load lease renewals.
         let path = self.file.clone();
         let opened = in_thread(move || {
             let (input, file) = open_input(&path)?;
@@ -216,7 +216,7 @@ impl ImportArgs {
         if file_version(watched.as_ref()) != version {
             return Err(Failure::usage(
                 "the file has changed during the import, so parts of different versions may have \
-                 been loaded; repeat the command when the file is complete",
+                 been imported; repeat the command when the file is complete",
             ));
         }
         Ok(report)
@@ -227,7 +227,7 @@ impl ImportArgs {
         ending.is_some_and(|ending| ending.eq_ignore_ascii_case("rdb"))
     }
 
-    /// Says how to create a missing bucket for a snapshot, because the default mode would lose increments.
+    /// Suggests a strong bucket if a Redis snapshot's bucket is missing: the default mode can lose `INCR`s.
     fn with_advice(&self, mut failure: Failure) -> Failure {
         if failure.code == ErrorCode::UnknownBucket && self.is_named_like_snapshot() {
             failure.advice = Some(format!(
@@ -239,8 +239,8 @@ impl ImportArgs {
         failure
     }
 
-    /// Whether the input is a snapshot of Redis. The name counts too, so that a snapshot that has lost its
-    /// header is reported as damaged.
+    /// Whether the input is a Redis snapshot. The extension `.rdb` also counts, so that a snapshot without a
+    /// valid header is reported as corrupt.
     fn is_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
         let expects_lines = self.format.is_some() || self.key.is_some();
         if !detect::is_redis_snapshot(head) {
@@ -255,8 +255,7 @@ impl ImportArgs {
         Ok(true)
     }
 
-    /// Determines the format from the options and the first bytes. Refuses a file that would be
-    /// misread.
+    /// Determines the format from the options and the first bytes. Rejects a file that would be misparsed.
     fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
         if detect::is_append_only(head) {
             return Err(Failure::usage(
@@ -304,7 +303,7 @@ fn file_version(file: Option<&File>) -> Option<(u64, SystemTime)> {
     Some((metadata.len(), metadata.modified().ok()?))
 }
 
-/// Returns the input, and its file if that can be read again.
+/// Opens the input. For a regular file, which can be reread, also returns a second handle.
 fn open_input(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<File>), Failure> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(BufReader::new(std::io::stdin())), None));
@@ -378,7 +377,7 @@ impl ImportRun<'_> {
         Ok(self.report_snapshot(skipped.await?))
     }
 
-    /// Returns the word for what the import counts.
+    /// Returns the unit for progress messages and the report.
     const fn unit(&self, source: LineSource) -> &'static str {
         match source {
             LineSource::Values | LineSource::Export => "lines",
@@ -387,7 +386,7 @@ impl ImportRun<'_> {
         }
     }
 
-    /// Writes all lines, and shows the progress. `position` returns the bytes read, and the size of the input.
+    /// Writes all lines, and shows the progress. `position` returns the bytes read and the input's size.
     async fn write(
         &self,
         lines: mpsc::Receiver<LineResult>,
@@ -397,11 +396,11 @@ impl ImportRun<'_> {
         let client = self.client;
         let tally = &self.tally;
         let unit = self.unit(source);
-        // The bucket will no longer hold only what an interrupted restore has written.
+        // Remove any interrupted restore's checkpoint, because the bucket will now contain other data too.
         Checkpoint::open(client, &self.bucket, None).await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress = ProgressTask::start(tally.clone(), unit, move || {
-            // Thousands of lines are read before they are written, and their bytes must not count yet.
+            // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
             let (bytes, size) = position()?;
             let ended = counts.done_count() + counts.failed_count();
             let read = lines_read.load(Ordering::Relaxed).max(1);

@@ -22,7 +22,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const SHOW_ERROR_AFTER: Duration = Duration::from_secs(5);
 /// After this time without progress, a full disk ends the command.
 const FULL_DISK_TIMEOUT: Duration = Duration::from_mins(1);
-/// The interval between lines of progress if stderr is no terminal.
+/// The interval between progress lines if stderr is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The task that shows the progress.
@@ -87,15 +87,15 @@ async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option
     }
 }
 
-/// Formats the count and the rate, and why the work stalls if it does.
+/// Formats the count, the rate and, if the work is stalled, the last error.
 fn progress_text(done: u64, unit: &str, took: Duration, last_error: Option<&str>) -> String {
     let rate = u128::from(done) * 1_000 / took.as_millis().max(1);
     let last_error = last_error.map_or_else(String::new, |why| format!("  still trying: {why}"));
     format!("{done} {unit}  {rate}/s{last_error}")
 }
 
-/// Returns once attempts have failed for a minute without progress, and a node reports a full disk.
-/// Waiting does not help then. `resume` says how to finish the command later.
+/// Returns an error once requests have failed for a minute without progress and a node reports a full disk,
+/// because further retries are pointless. `resume` is the advice on how to finish the command later.
 pub(crate) async fn stuck_on_full_disks(
     client: &Client,
     tally: &BulkTally,
@@ -152,9 +152,9 @@ mod tests {
             nodes: vec![row("n1"), row("n2")],
             ..ClusterStatus::default()
         };
-        assert!(full_disk_failure(&status, "refused", "repeat it").is_none());
+        assert!(full_disk_failure(&status, "rejected", "repeat it").is_none());
         status.nodes[1].disk_low = Some(0);
-        let failure = full_disk_failure(&status, "refused", "repeat it").unwrap();
+        let failure = full_disk_failure(&status, "rejected", "repeat it").unwrap();
         assert!(failure.message.contains("full on n2 ("), "{failure}");
         assert!(failure.advice.unwrap().ends_with("then repeat it"));
     }

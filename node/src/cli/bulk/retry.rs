@@ -1,4 +1,4 @@
-//! Repeats a failed request of a bulk command, with growing pauses.
+//! Retries a failed request of a bulk command, with exponential backoff.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::cli::failure::Failure;
 /// The shortest pause between attempts. The client library also retries within each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A request is given up after this many `internal` errors.
+/// A request fails permanently after this many `internal` errors.
 const INTERNAL_ERRORS_MAX: u32 = 8;
 
 /// The state of the retries of one request.
@@ -57,7 +57,7 @@ impl<'a> Backoff<'a> {
     pub(crate) async fn pause(&mut self, mut failure: Failure) -> Result<(), Failure> {
         let spent = self.began.elapsed() + self.pause;
         if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
-            // Some bulk commands have --r.
+            // Keep the advice to lower the read quorum, because some bulk commands have `--r`.
             if failure.cause != Some(Cause::ReadQuorum) {
                 failure.message = without_advice(&failure).to_owned();
             }

@@ -1,8 +1,8 @@
-//! Writes the new keys of an import or a restore in pages.
+//! Writes the new keys of an import or a restore in write batches.
 //!
-//! The input is taken in *chunks*. A chunk is sorted by replicas and token, so that each page goes to few
-//! nodes and covers a narrow range of their stores. The caller writes the keys that remain one by one, which
-//! is also where errors are reported and retried.
+//! The input is read in *chunks*. A chunk is sorted by replica set and token, so that each batch goes to few
+//! nodes and covers a narrow range of their stores. Keys that a batch did not write are left to the caller,
+//! which writes them individually, with retries and error reporting.
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_client::{Client, OpId, Put, raw};
@@ -11,23 +11,23 @@ use quorate_wire::{BATCH_WRITES_MAX, BatchWriteOutcome, BucketInfo, ErrorCode, M
 
 use super::tally::BulkTally;
 
-/// A chunk ends with the item that brings it to this much memory. One is written while the next is read.
+/// The memory size at which a chunk of input is complete. One chunk is written while the next is read.
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
-/// The largest page. A larger item gains nothing from sharing its messages.
+/// The maximum size of a write batch. Larger items are written individually, as batching would not help.
 const BATCH_BYTES: usize = 256 << 10;
-/// The rest of a chunk is not sent after this many pages in a row have written nothing, as in a repeated
-/// import.
+/// Batching stops for the current chunk after this many consecutive batches wrote nothing, as happens in a
+/// repeated import.
 const NOOP_BATCHES_MAX: usize = 16;
 
-/// What has become of one item of a chunk.
+/// The outcome of the write batches for one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchResult {
     Written,
-    /// The caller must write the item. If its page may have been applied, the write is a retry with this id.
+    /// The caller must write the item. Holds the operation id to reuse if the batch's outcome is unknown.
     Pending(Option<OpId>),
 }
 
-/// An item of a chunk whose key may be new.
+/// An input item that can be part of a write batch, because its key may be new.
 pub(super) struct BatchCandidate<'a> {
     /// The position in the chunk.
     pub(super) position: usize,
@@ -35,13 +35,13 @@ pub(super) struct BatchCandidate<'a> {
     pub(super) bytes: usize,
 }
 
-/// Sends the pages of one bucket.
+/// Sends the write batches of one bucket.
 pub(super) struct BatchWriter<'a> {
     pub(super) client: &'a Client,
     pub(super) bucket: &'a BucketInfo,
-    /// Counts the items that pages have written.
+    /// Counts the written items.
     pub(super) tally: &'a BulkTally,
-    /// The most keys in flight. If that is less than a full page, no pages are sent.
+    /// The maximum number of keys in flight. Batching is disabled if this is less than a full batch.
     pub(super) keys_max: usize,
 }
 
@@ -63,7 +63,7 @@ impl BatchWriter<'_> {
         {
             return results;
         }
-        // This request also refreshes the cluster time in the operation ids.
+        // This request also refreshes the client's cluster time, which new operation ids contain.
         let Ok(info) = raw::ring(self.client).await else {
             return results;
         };
@@ -108,7 +108,7 @@ impl BatchWriter<'_> {
                     }
                     BatchWriteOutcome::Skipped => BatchResult::Pending(None),
                     BatchWriteOutcome::Unknown => {
-                        // Keys remember operation ids only for a while, so the retry should follow soon.
+                        // Stop batching so that the retry follows soon, before replicas forget its id.
                         batches = Vec::new().into_iter();
                         BatchResult::Pending(Some(id))
                     }
@@ -117,7 +117,7 @@ impl BatchWriter<'_> {
         }
     }
 
-    /// Returns the positions of the items of each page. The keys of a page have the same replicas.
+    /// Groups the candidates into batches whose keys have the same replicas, and returns their positions.
     fn group_by_replicas(
         &self,
         ring: &Ring,

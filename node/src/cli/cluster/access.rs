@@ -28,9 +28,9 @@ use crate::cli::{
     },
 };
 
-/// Every token is longer: its signature alone has so many bytes.
+/// A lower bound on the length of an access token: the size of its signature.
 const TOKEN_BYTES_MIN: usize = 64;
-/// The longest time for which the check of a name may delay its revocation.
+/// The timeout of the lookups that check for a mistyped name, so that they cannot block a revocation.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
@@ -111,7 +111,7 @@ fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
     };
     for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
         let certificate = certificate.map_err(unreadable)?;
-        // Revoking the CA's certificate by mistake would succeed, and end no access.
+        // Skip CA certificates: revoking one by mistake would succeed, but lock nobody out.
         if quorate_client::tls::Identity::of(&certificate).is_ok() {
             ids.extend(certificate_id(&certificate));
         }
@@ -127,9 +127,9 @@ fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
         .ok_or_else(|| bad("this is not the certificate of a user or a node"))
 }
 
-/// Returns a warning if revoking this name may miss what is meant. Refuses an id, unless `is_confirmed`.
+/// Returns a warning if `name` may not be a user. Rejects a credential id, unless `is_confirmed`.
 ///
-/// An unknown name is no error, because the cluster does not know which credentials exist.
+/// An unknown name is not an error, because the cluster has no list of issued credentials.
 async fn check_name(
     client: &Client,
     name: &str,
@@ -170,7 +170,7 @@ async fn check_name(
     }))
 }
 
-/// Returns a warning unless the cluster has seen this id. It keeps no list of the credentials that exist.
+/// Returns a warning if the id is neither in use nor revoked. The cluster has no list of issued credentials.
 async fn check_id(client: &Client, id: CredentialId) -> Option<String> {
     let is_known = matches!(
         timeout(LOOKUP_TIMEOUT, client.admin().access()).await,
@@ -200,7 +200,7 @@ async fn check_revoked(client: &Client, subject: &Subject) -> Option<String> {
     })
 }
 
-/// Adds to the failure of a revocation what still works without a majority.
+/// Extends the error of a failed revocation with advice on how to revoke without a majority.
 fn with_revocation_advice(mut failure: Failure, change: &AccessChange) -> Failure {
     if let AccessChange::Revoke { subject, .. } = change
         && !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument)

@@ -66,7 +66,7 @@ pub(crate) enum BucketCommand {
         /// Bucket to roll back, or a retained version listed by `bucket show`.
         name: String,
     },
-    /// Cancel an unfinished `import --swap`: delete the data loaded so far and accept writes again.
+    /// Cancel an unfinished `import --swap`: delete the data imported so far and accept writes again.
     #[command(after_help = examples(&["bucket cancel-load prices"]))]
     CancelLoad {
         /// The bucket's name.
@@ -79,7 +79,7 @@ pub(crate) enum BucketCommand {
         /// show`.
         name: String,
         /// Confirm that the retained versions will be lost, including writes that they received
-        /// after the load began.
+        /// after the bulk load began.
         #[arg(long)]
         yes: bool,
     },
@@ -190,12 +190,12 @@ fn bucket_line(bucket: &BucketInfo) -> String {
     settings_line(bucket) + sorted + &feed.unwrap_or_default() + &indexes.unwrap_or_default()
 }
 
-/// Returns the line of a bucket, and one for each of its hidden contents.
+/// Formats a bucket, with an extra line for each generation that is being bulk loaded or retained.
 fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
     let mut lines = vec![bucket_line(bucket)];
     if let Some(bulk_load) = bucket.open_load() {
         lines.push(format!(
-            "  {}: being loaded; the bucket rejects writes",
+            "  {}: bulk load in progress; the bucket rejects writes",
             bulk_load.contents
         ));
     }
@@ -218,12 +218,12 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
     lines
 }
 
-/// Returns the bucket in a name, and the name itself if it is that of contents.
+/// Parses `BUCKET` or `BUCKET@ID`. Returns the bucket name and, in the second case, the generation name.
 fn bucket_and_generation(name: &str) -> (&str, Option<&str>) {
     split_generation_name(name).map_or((name, None), |(bucket, _)| (bucket, Some(name)))
 }
 
-/// Deletes the kept contents of this name, or all of this bucket.
+/// Deletes one retained generation if `name` is `BUCKET@ID`, and otherwise all those of the bucket.
 async fn free_generations(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
     let admin = client.admin();
     if let (bucket, Some(generation)) = bucket_and_generation(name) {
@@ -273,7 +273,7 @@ fn settings_line(bucket: &BucketInfo) -> String {
     )
 }
 
-/// Applies the settings at once, but only stages another n or placement: those move data.
+/// Applies the settings immediately, but only stages a new `n` or placement, because these move data.
 async fn set(
     client: &Client,
     name: &str,
@@ -371,7 +371,7 @@ impl BucketCommand {
                 let none = || {
                     Failure::new(
                         ErrorCode::Conflict,
-                        format!("bucket {name:?} is not being loaded"),
+                        format!("bucket {name:?} has no bulk load in progress"),
                     )
                 };
                 client

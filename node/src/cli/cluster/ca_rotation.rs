@@ -1,6 +1,6 @@
-//! Finds the nodes that a rotation of the CA has missed, from the certificates that they have loaded.
+//! Finds the nodes that a CA rotation has missed, by comparing the certificates that they use.
 //!
-//! Open connections outlive their certificates, so such a node looks healthy until it restarts.
+//! Established connections keep working with old certificates, so a missed node looks healthy until restart.
 
 use std::collections::BTreeMap;
 

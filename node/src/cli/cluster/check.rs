@@ -2,8 +2,8 @@
 //!
 //! The check considers the ring and its changes, the buckets, hints, and which nodes are up, healthy or being
 //! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
-//! request that demands a higher quorum than its bucket may still fail. With several sites, it judges
-//! each bucket for the clients of each site that is left.
+//! request that demands a higher quorum than its bucket may still fail. With several sites, each bucket is
+//! checked separately for the clients of each surviving site.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ pub(crate) struct CheckArgs {
 /// The state that the cluster would be in if the given nodes stopped.
 struct StateAfterStop<'a> {
     ring: &'a Ring,
-    /// The nodes that are to stop, and those that are down, silent, corrupt or in a critical condition.
+    /// The nodes to be stopped, plus those that are down, unresponsive, corrupt or in a critical condition.
     unavailable: BTreeSet<String>,
     /// The nodes that are being refilled after losing their data. They count for write quorums, but
     /// not for reads.
@@ -91,7 +91,7 @@ impl<'a> StateAfterStop<'a> {
         (left.count(), members.len())
     }
 
-    /// Returns the sites in which clients would still find a node. Any one site if there is none.
+    /// Returns the sites that would still have a running node, or the ring's home site if none would.
     fn sites(&self) -> Vec<&str> {
         let is_left = |site: &&str| {
             self.ring
@@ -113,18 +113,18 @@ impl<'a> StateAfterStop<'a> {
     }
 }
 
-/// True if a member is down or has not responded. Gossip may still say that it is up: gossip needs seconds
-/// to notice a crash, and the node may return without its data.
+/// True if a member is down or unresponsive. The gossip state alone is not enough: gossip takes seconds to
+/// detect a crash, and the node may return without its data.
 const fn is_absent(node: &NodeStatus) -> bool {
     !node.applicant && (!node.has_answered() || !node.state.is_alive())
 }
 
-/// True if a node with this condition counts for no quorum. On 0.4.0, a corrupt store may fail any read.
+/// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
 fn excludes_from_quorum(condition: &NodeCondition) -> bool {
     condition.critical || condition.kind == ConditionKind::CorruptStore
 }
 
-/// Says why nodes that are not to stop cannot be counted on.
+/// Describes the problems of the nodes that are meant to keep running.
 fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> {
     let mut all = Vec::new();
     for node in status
@@ -142,7 +142,7 @@ fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> 
     all
 }
 
-/// Whether a bucket would stay available, judged over all partitions.
+/// The availability of a bucket after the stop, over all partitions.
 struct BucketAvailability {
     bucket: BucketInfo,
     /// The site of the clients, if the ring has several.
@@ -184,7 +184,7 @@ impl BucketAvailability {
             min_replicas = min_replicas.min(left);
             unreadable += u32::from(!reads.is_met(|id| after.can_read(id)));
             unwritable += u32::from(!writes.is_met(|id| after.can_write(id)));
-            // Any other member of the site can serve as a fallback, but is no primary (`pw`).
+            // Any other member of the site can serve as a fallback, but does not count towards `pw`.
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
             let is_met =
@@ -349,7 +349,7 @@ fn warnings(
     warnings
 }
 
-/// Says what would be lost with these sites, if they never came back.
+/// Describes the data that would be lost if these sites failed permanently.
 fn site_loss_warnings(
     status: &ClusterStatus,
     ring: &Ring,

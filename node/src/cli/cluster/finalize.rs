@@ -33,7 +33,7 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
     })
 }
 
-/// Returns the remark of `cluster status` about an unfinished upgrade.
+/// Returns the warning that `cluster status` shows for an unfinished upgrade.
 pub(super) fn upgrade_warning(status: &ClusterStatus) -> Option<String> {
     let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
     let next = match status.upgrade() {

@@ -23,7 +23,7 @@ use crate::cli::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// No further page of skipped values is counted after this time.
+/// The time limit for counting the keys that an index has skipped, checked between pages.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Create, list and drop the secondary indexes of a bucket.
@@ -104,7 +104,7 @@ fn build_state(builds: &[NodeBuild<'_>]) -> String {
 #[derive(Clone, Copy, Default, Serialize)]
 struct SkippedKeys {
     count: usize,
-    /// False if time or replicas were lacking, so that there may be more.
+    /// False if counting timed out or failed, so that `count` is only a lower bound.
     exact: bool,
 }
 
@@ -249,7 +249,7 @@ async fn wait(
     loop {
         let status = client.admin().status().await?;
         let builds = running_builds(&status, bucket, name);
-        // A query also tells whether the index exists, and whether enough of its nodes are up.
+        // A trial query also verifies that the index exists, and that enough replicas are up.
         let reason = match client.find(bucket, name).limit(1).page().await {
             Err(error) if error.code().exit_code() != ErrorCode::Unavailable.exit_code() => {
                 return Err(error.into());

@@ -138,7 +138,7 @@ impl StageCommand {
         if let Self::Remove { node, .. } = self
             && status.forgotten
         {
-            // The node never entered the ring, so the cluster forgot it at once, and nothing is staged.
+            // The node never entered the ring, so it was removed immediately and nothing is staged.
             let mut json = state_json(&status);
             json["forgotten"] = json!(node);
             return out.print(json, || vec![status.note.clone()]);

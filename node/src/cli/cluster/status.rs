@@ -53,7 +53,7 @@ impl StatusArgs {
                 && ring.state != Phase::Stable
             {
                 let delay = delay_reason(&ring);
-                // A stalled transfer is reported both by its node and by the ring.
+                // Avoid printing a stalled transfer twice: both its node and the ring report it.
                 for stall in stall_reasons(&ring) {
                     let repeated = format!("! {stall}");
                     lines.retain(|line| *line != repeated);
@@ -91,7 +91,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         Left("RELEASE"),
     ];
     let rows = nodes.iter().map(|node| {
-        // Formats a figure that only the node itself can report, or "-" if the node has not answered.
+        // Formats a value that only the node itself can report, or "-" if the node has not responded.
         let own = |text: String| {
             if node.has_answered() {
                 text
@@ -119,7 +119,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
     table(columns, rows)
 }
 
-/// Returns a table that says how far each site may be behind the others. Nothing if there is only one.
+/// Returns a table of the replication lag between sites. Empty for a single-site cluster.
 fn site_table(sites: &[SiteView<'_>]) -> Vec<String> {
     if sites.is_empty() {
         return Vec::new();
@@ -196,8 +196,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
         .filter(|site| site.up == 0)
         .map(|site| site.name)
         .collect();
-    // If most nodes look down, the node that answered may itself be partitioned away, or removed from
-    // the ring.
+    // If most nodes appear down, the reporting node may itself be partitioned or removed from the ring.
     let down = nodes
         .iter()
         .filter(|node| node.state == NodeState::Down)
@@ -234,7 +233,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-/// Returns a line for each long job of a node.
+/// Returns a progress line for each background job and index build of a node.
 fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
     let jobs = node
         .jobs
@@ -248,8 +247,8 @@ fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
         .map(|(what, job)| format!("{what} on {}: {}", node.name, format_progress(job)))
 }
 
-/// Returns a remark for each failed connection between two nodes that are up, and one for each node that
-/// may only look down because of its certificate or the network. Such a node cannot report its own condition.
+/// Returns a warning for each failed connection between two live nodes. Also warns once about each node that
+/// may appear down only because of a certificate or network problem, which it cannot report itself.
 fn connection_warnings(nodes: &[NodeStatus]) -> Vec<String> {
     let is_up = |name: &str| {
         nodes
@@ -285,7 +284,7 @@ fn majority_lost_warning(nodes: &[NodeStatus]) -> Option<String> {
     })
 }
 
-/// Returns the remarks about one node. `is_reported` is true if another remark tells that it is down.
+/// Returns the warnings about one node. `is_reported` means that another warning already covers its outage.
 fn node_warnings(node: &NodeStatus, is_reported: bool) -> Vec<String> {
     let name = &node.name;
     let mut warnings = Vec::new();
@@ -378,7 +377,7 @@ mod tests {
 
     #[test]
     fn unresponsive_node_is_reported_while_gossip_says_up() {
-        // Only a node that has answered reports its software version.
+        // Only a node that has responded reports its software version.
         let row = |name: &str, version: Option<&str>| NodeStatus {
             name: name.to_owned(),
             version: version.map(str::to_owned),

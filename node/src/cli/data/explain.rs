@@ -59,7 +59,7 @@ fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
             replica.node, "primary", replica.state,
         );
         lines.push(line.trim_end().to_owned());
-        // Only documents and counters come with their value.
+        // The response includes values only for documents and counters.
         let values = replica
             .versions
             .iter()

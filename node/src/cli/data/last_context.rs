@@ -1,10 +1,9 @@
 //! Remembers the last causal context of each key between runs, in the user's state directory.
 //!
-//! `--context last` needs the context of the last answer about a key. Each answer appends one line
-//! to a file, and the newest line of a key counts. Concurrent commands need no lock: an append is a
-//! single write, and a file that has grown too large is replaced as a whole. If such a race loses a
-//! line, an older context remains, and a write with it replaces fewer versions, never more. Keys
-//! are hashed, because they may be secret.
+//! `--context last` needs the context of the last response for a key. Each response appends one line to a
+//! file, and a key's newest line wins. Concurrent commands need no lock: an append is a single write, and an
+//! oversized file is replaced atomically. If a race loses a line, an older context is used, which is safe
+//! because it replaces fewer versions, never more. Keys are hashed, because they may be secret.
 
 use std::{
     collections::BTreeSet,
@@ -27,18 +26,18 @@ use crate::cli::{
 /// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.
 const CONTEXTS_BYTES_MAX: usize = 64 << 10;
 
-/// What the user saw in the last answer about a key.
+/// The saved result of the user's last read or write of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SavedContext {
     /// The user saw all values that this causal context covers, so a write with it is safe.
     Complete(Context),
     /// The key did not exist.
     KeyAbsent,
-    /// The user saw only some of the siblings, so reusing the answer's context would overwrite unseen values.
+    /// The user saw only some siblings, so reusing the response's context would overwrite unseen values.
     UnseenSiblings,
 }
 
-/// Remembers the last answer about a key.
+/// Saves a key's causal context for a later `--context last`.
 pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &SavedContext) {
     if let Some(dir) = state_dir() {
         let name = key_hash(bucket, key);
@@ -48,7 +47,7 @@ pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &SavedCo
     }
 }
 
-/// Returns the context of the last answer about a key, or `None` if the key did not exist.
+/// Returns a key's saved context, or `None` if the key did not exist. Fails if no usable context is saved.
 pub(crate) fn read_saved(
     client: &Client,
     bucket: &str,
@@ -105,7 +104,7 @@ fn key_hash(bucket: &str, key: &Name) -> String {
     hex(&hasher.finalize().as_bytes()[..16])
 }
 
-/// Finds the newest line for a key. A line has the cluster, the hash of the key, and what was seen.
+/// Finds the newest line for a key. Each line has the form `CLUSTER_ID KEY_HASH CONTEXT`.
 fn find(text: &str, cluster: u128, name: &str) -> Result<SavedContext, NoContext> {
     let cluster = format!("{cluster:032x}");
     let mut missing = NoContext::NotSaved;
@@ -171,8 +170,7 @@ fn compact_lines(text: &str, bytes_max: usize) -> String {
     kept.join("\n")
 }
 
-/// Parses the argument of `--context`. Returns `None` for `read_saved` if the last answer about the key
-/// had no context.
+/// Parses the argument of `--context`. For `last`, returns `None` if the key did not exist.
 pub(super) fn parse_context(
     text: &str,
     client: &Client,

@@ -22,7 +22,7 @@ use crate::cli::{
     },
 };
 
-/// A wait for the lock is mentioned after this time.
+/// The delay before "waiting for the lock" is printed.
 const WAIT_NOTICE_AFTER: Duration = Duration::from_secs(1);
 /// The longest time between SIGTERM and SIGKILL, when a command must be stopped.
 const KILL_GRACE_MAX: Duration = Duration::from_secs(10);
@@ -79,7 +79,7 @@ impl LockArgs {
         let time_out = async {
             sleep(WAIT_NOTICE_AFTER).await;
             note("waiting for the lock");
-            // Even a free lock takes a moment, so the shortest wait is longer than zero.
+            // Acquiring even a free lock takes time, so a shorter `--wait` is rounded up to the delay above.
             sleep(
                 self.wait
                     .unwrap_or(Duration::MAX)
@@ -102,7 +102,7 @@ impl LockArgs {
             command: &self.command,
             token: lock.token(),
             held_until: held_until.borrow_and_update().into_std(),
-            // A tenth of the lease is left after that time, and half of it is the command's.
+            // A tenth of the lease remains after `held_until`. The command gets half of that to exit.
             grace: (self.lease / 20).min(KILL_GRACE_MAX),
         };
         let mut watchdog = Watchdog::start(&job)?;

@@ -252,7 +252,7 @@ struct ItemLine<'a> {
     cursor: Option<&'a str>,
 }
 
-/// Prints a line for each item. `resume` is the cursor, if the output ends before the range does.
+/// Prints a line for each item. `resume` is the cursor to continue from, if `--limit` was reached.
 fn print_page(
     source: &QuerySource,
     items: &[QueryItem],
@@ -288,7 +288,7 @@ fn line(source: &QuerySource, item: &QueryItem) -> String {
         .join("\t")
 }
 
-/// Tells now and then how far a long count or delete has come.
+/// Periodically prints the progress of a long count or delete.
 struct Progress {
     verb: &'static str,
     count: u64,

@@ -1,4 +1,4 @@
-//! The answers to reads and writes, as lines for people.
+//! Formats the responses to reads and writes as human-readable text.
 
 use bytes::Bytes;
 use quorate_client::Context;
@@ -36,7 +36,7 @@ pub(super) fn context_line(context: &Bytes) -> String {
     format!("context {}", Context::from_bytes(context.clone()).to_text())
 }
 
-/// Returns the document in the answer to a write. It may have several writers, so it has no operation id.
+/// Returns the merged document in a write response, if any. Having no single writer, its operation id is 0.
 pub(super) fn merged_document(written: &WriteReply) -> Option<&Version> {
     let first = written.siblings.first();
     first.filter(|version| version.value.is_some() && version.op_id.iter().all(|byte| *byte == 0))
@@ -63,7 +63,7 @@ pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) 
             .filter_map(|version| version.value.as_ref())
     };
     let count = written.siblings.iter().filter(|v| !v.tombstone).count();
-    // Concurrent adds of one member need no merging.
+    // Concurrent adds of the same set member create empty siblings, which the user need not resolve.
     let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
     if written.version.is_some() || is_member {
         return lines;
@@ -89,9 +89,9 @@ pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) 
 
 pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
     let responded = match got.fallbacks {
-        0 => format!("{} of {} replicas answered", got.responded, got.contacted),
+        0 => format!("{} of {} replicas responded", got.responded, got.contacted),
         some => format!(
-            "{} replicas answered, plus {some} fallback nodes standing in for unavailable replicas",
+            "{} replicas responded, plus {some} fallback nodes standing in for unavailable replicas",
             got.responded.saturating_sub(some)
         ),
     };

@@ -131,7 +131,7 @@ impl RenewArgs {
         let (renew, _) =
             (self.options).apply(renew, |text| parse_context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
-        // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
+        // In a siblings bucket the response includes the value. We print it, so its context is safe to save.
         let seen = if written.unread_context.is_some() {
             SavedContext::UnseenSiblings
         } else {
@@ -177,7 +177,7 @@ impl DeleteArgs {
         self.options
             .delete(client, &self.target.bucket, &key, self.blind, out)
             .await?;
-        // Who deletes the key of a collection often means all its items. Other buckets refuse this query.
+        // The user may have meant the whole collection. Unsorted buckets reject this query, so get no note.
         let mut items = client.items(&self.target.bucket, &key.key).limit(1);
         if key.sort.is_empty()
             && out.format() == OutputFormat::Table

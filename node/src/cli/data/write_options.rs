@@ -1,4 +1,4 @@
-//! What the writing commands share: their options, and how a write is sent and reported.
+//! The options that all write commands share, and the code that sends a write and prints its result.
 
 use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, raw};
 use quorate_server::view::data::WriteView;
@@ -92,7 +92,7 @@ impl WriteOptions {
         Ok((write, seen))
     }
 
-    /// Sends a put or a delete, remembers its context, and prints the answer.
+    /// Sends a put or a delete, saves its context, and prints the response.
     pub(super) async fn send<Kind>(
         &self,
         client: &Client,
@@ -136,7 +136,7 @@ impl WriteOptions {
             .as_ref()
             .map(|info| raw::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
-        // This command reads the key itself, so that an error can name the context.
+        // Read the key here instead of in the client library, so that an error can show the context.
         let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
         let (mut delete, mut seen) = self.apply(delete, |text| {
             let context = parse_context(text, client, bucket, key)?;
@@ -153,7 +153,7 @@ impl WriteOptions {
         })?;
         let has_context =
             self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
-        // Only with this mark does the node read a document. Some other modes refuse the mark.
+        // The `blind` flag makes the node read the document itself. Some other bucket modes reject the flag.
         if info.is_some_and(|info| info.mode == Mode::Document) {
             delete = delete.blind();
         }
@@ -179,8 +179,8 @@ impl WriteOptions {
     }
 }
 
-/// Sends a write, with the operation id that the user has named, if any. `retry_flags` are the options that a
-/// repeat needs besides that id.
+/// Sends a write, with the user's `--op-id` if given. `retry_flags` are the other options that the error
+/// message suggests for a retry.
 pub(super) async fn send<Kind>(
     mut write: Write<Kind>,
     op_id: Option<OpId>,
@@ -211,8 +211,8 @@ fn write_failure(error: Error, retry_flags: &str) -> Failure {
     failure
 }
 
-/// Returns what to remember for `--context last` after a write. If the answer lists siblings of
-/// other writers, its context must not be reused: it covers values that the user has not seen.
+/// Returns the state to save for `--context last` after a write. If the response lists other writers'
+/// siblings, its context must not be reused, because it covers values that the user has not seen.
 fn context_to_save(written: &WriteReply) -> SavedContext {
     let ours = |version: &Version| version.op_id == written.op_id;
     let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();

@@ -1,8 +1,8 @@
-//! Creates and extends the directory of a dev cluster: certificates, configurations, client
-//! profile.
-//! `client.toml` is written last, so its presence means that the directory is complete. A marker file
-//! exists while the directory is being filled; if the next start finds it, it clears the directory and
-//! begins again. A directory with any other content is refused.
+//! Creates and extends the directory of a dev cluster: certificates, configurations and the client profile.
+//!
+//! `client.toml` is written last, so its presence means that the directory is complete. A marker file exists
+//! while the directory is being filled; if the next start finds the marker, it clears the directory and
+//! starts over. A directory with any other content is rejected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ const PROFILE_FILE: &str = "client.toml";
 const INCOMPLETE_MARKER: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
 const TOKEN_FILE: &str = "http.token";
-/// The most nodes of a new cluster.
+/// The maximum number of nodes in a new dev cluster.
 const NODES_MAX: u16 = 100;
 /// By default, a node's Redis port is this much lower than its QUIC port.
 const REDIS_PORT_OFFSET: u16 = 1_000;
@@ -58,7 +58,7 @@ fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
     counts.filter(|_| nodes.iter().any(|node| node.site != MAIN_SITE))
 }
 
-/// Returns the line of a configuration that delays the packets to other sites.
+/// Returns the `node.toml` line that simulates latency between sites.
 fn delay_setting(delay: Option<Duration>) -> String {
     delay.map_or_else(String::new, |delay| {
         let ms = delay.as_millis();
@@ -188,7 +188,6 @@ impl DevTopology {
         format!("z{}", (number - 1) % self.zones.unwrap_or(1) + 1)
     }
 
-    /// The ports of a node for QUIC, HTTP and Redis clients.
     fn ports(&self, number: u16) -> Result<NodePorts, Failure> {
         let port = |base: u16| {
             let port = base.checked_add(number - 1);
@@ -376,8 +375,8 @@ impl DevDirectory {
         Ok(fs::write(home.join("node.toml"), text)?)
     }
 
-    /// Writes the files that list the nodes: a profile for each site if there are several, and `client.toml`
-    /// with the nodes of the first. That profile names no site, so that `--node` can reach every node.
+    /// Writes the files that list the nodes, including a client profile per site if there are several.
+    /// `client.toml` lists the first site's nodes but sets no `site`, so that `--node` can reach any node.
     fn write_node_lists(&self) -> Result<(), Failure> {
         let nodes = DevNode::all(&self.dir)?;
         let sites = by_site(&nodes);
@@ -415,7 +414,7 @@ impl DevDirectory {
         let nodes = DevNode::all(&self.dir)?;
         let first = &nodes[0];
         let site = site.unwrap_or(&first.site);
-        // The name goes into files, and into the name of one.
+        // Validate the site name, because it is used in configuration files and in a file name.
         Member::new(&first.name, &first.quic.to_string(), &first.zone, 1)
             .and_then(|member| member.in_site(site))
             .map_err(|error| Failure::usage(error.to_string()))?;
@@ -454,14 +453,13 @@ impl DevDirectory {
     /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
     pub(super) fn undo_add(&self, node: &DevNode) -> Result<(), Failure> {
         fs::remove_dir_all(node.home())?;
-        // The node may have been the only one of its site. Any other profile is written again.
+        // Remove the site's profile. It is recreated below if the site still has nodes.
         let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));
         self.write_node_lists()
     }
 }
 
-/// Removes all files of a dev cluster, and `client.toml` first: without it the directory is
-/// incomplete.
+/// Removes all files of a dev cluster. `client.toml` goes first, which marks the directory as incomplete.
 fn clear(dir: &Path) -> Result<(), Failure> {
     let profile = dir.join(PROFILE_FILE);
     if profile.exists() {

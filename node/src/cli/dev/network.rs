@@ -1,6 +1,6 @@
-//! `quorate dev cut` and `heal`: writes the file from which the nodes learn who is cut off.
+//! `quorate dev cut` and `heal`: write the file that makes the nodes simulate a network partition (a cut).
 //!
-//! Cuts add up, and last until `heal`, also if nodes restart. `server::partition` drops the packets.
+//! Cuts accumulate and survive restarts until `heal`. `quorate_server::dev::partition` drops the packets.
 
 use std::{
     net::SocketAddr,

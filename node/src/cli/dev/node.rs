@@ -254,14 +254,14 @@ impl DevNode {
             if self.is_ready() {
                 return Ok(());
             }
-            // A node that restarts itself to rebuild its store has no command line during the `exec`.
+            // Tolerate brief misses: a node that re-executes itself for a rebuild is not found during `exec`.
             misses = if self.pid().is_none() { misses + 1 } else { 0 };
             if misses == PID_MISSES_MAX {
                 return Err(self.exit_failure());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        // A node that waits for an operator has logged the reason last.
+        // If the node is waiting for operator action, its last log line has the reason.
         let text = fs::read_to_string(self.log_path()).unwrap_or_default();
         let error = text
             .lines()
@@ -307,7 +307,7 @@ impl DevNode {
             )?;
             let mut response = String::new();
             stream.read_to_string(&mut response)?;
-            // A removed node has started too, although it serves nobody until its join is staged.
+            // A node removed from the ring counts as started, although it is not ready until a staged join.
             Ok(response.starts_with("HTTP/1.1 200")
                 || response.contains(ConditionKind::Removed.summary()))
         };
@@ -387,7 +387,7 @@ fn has_ended(pid: u32) -> bool {
     matches!(state, Some('Z' | 'X')) && threads <= 1
 }
 
-/// Sends a signal, such as `KILL`. It is no error if the process is already gone.
+/// Sends a signal, such as `KILL`. Succeeds if the process has already exited.
 fn signal(pid: u32, name: &str) -> Result<(), Failure> {
     let send = |signal: Signal| kill(Pid::from_raw(pid.cast_signed()), signal);
     if matches!(

@@ -1,4 +1,4 @@
-//! `quorate accept-loss`: gives up the records of a corrupt block that no replica can restore.
+//! `quorate accept-loss`: accepts the loss of records in a corrupt block that no replica can restore.
 
 use std::{
     collections::BTreeMap,
@@ -15,8 +15,8 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Give up the records that a node has lost in a corrupt block, and that no replica can restore. Their keys
-/// then read as absent.
+/// Accept the loss of the records in a node's corrupt block that no replica can restore. Their keys then read
+/// as absent.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AcceptLossArgs {
     /// The node's name.
@@ -53,7 +53,7 @@ impl AcceptLossArgs {
                  Nothing was changed; add --yes to confirm"
             )));
         }
-        // The other replicas have the same loss, and each of them must give up its own state of strong keys.
+        // Include the other replicas with the same loss: each must discard its own state of strong keys.
         let status = client.admin().status().await?;
         let mut pending = vec![node];
         if GAP_REPORTS.is_open(status.cluster_version) {
@@ -75,7 +75,7 @@ impl AcceptLossArgs {
     }
 }
 
-/// Repeats the request until the nodes have durably closed their gaps in `ranges`.
+/// Repeats the request until all `pending` nodes have durably accepted the loss of `ranges`.
 async fn accept(
     client: &Client,
     mut pending: Vec<&String>,

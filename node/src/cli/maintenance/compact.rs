@@ -23,18 +23,18 @@ use crate::cli::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
-/// A node that has not answered for this long counts as failed. Shorter silences are normal while a
-/// store reopens.
+/// A node that has not responded for this long counts as failed. Shorter pauses are normal while a store
+/// reopens.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Give back the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node cannot.
+/// Reclaim the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node fails.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CompactArgs {}
 
 /// The progress of the compaction on one node.
 #[derive(Debug)]
 struct NodeCompaction {
-    /// The node's last answer.
+    /// The node's last response.
     status: CompactionStatus,
     responded_at: Instant,
     /// The sequence number of the compaction request that this node must finish. `None` until the
@@ -48,8 +48,8 @@ impl NodeCompaction {
         if status.silent {
             return;
         }
-        // If the node's request counter fell below our goal, the node has restarted and forgotten the
-        // request.
+        // If the node's request counter (`wished`) is below the awaited number, the node has restarted and
+        // lost the request.
         self.awaited_request = self
             .awaited_request
             .filter(|awaited| status.wished >= *awaited);
@@ -82,7 +82,7 @@ impl NodeCompaction {
         } else if self.has_ended() {
             "done".to_owned()
         } else if self.status.silent {
-            "no answer".to_owned()
+            "no response".to_owned()
         } else if self.status.scrubbing {
             format!("scanning {percent}%")
         } else {

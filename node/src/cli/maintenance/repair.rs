@@ -77,7 +77,6 @@ fn lines(reply: &RepairReport) -> Vec<String> {
     table(columns, rows)
 }
 
-/// Returns a line for each node that did not answer.
 fn unresponsive_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
     reply
         .silent
@@ -85,7 +84,7 @@ fn unresponsive_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
         .map(|node| format!("{node} is not responding"))
 }
 
-/// Describes the pairs of replicas that have not been compared yet, and the nodes that do not answer.
+/// Describes the replica pairs that have not been compared yet, and the unresponsive nodes.
 fn pending_reasons(reply: &RepairReport) -> Vec<String> {
     let unfinished = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
@@ -100,8 +99,8 @@ fn pending_reasons(reply: &RepairReport) -> Vec<String> {
     unresponsive_lines(reply).chain(unfinished).collect()
 }
 
-/// Marks the pairs as not done whose last comparison is older than `age`, and returns whether there were any.
-/// A node that has missed the request, or has restarted since, reports that it has nothing left to do.
+/// Clears `done` on the replica pairs that last agreed more than `age` ago, and returns whether any changed.
+/// This is needed because a node that missed the repair request, or has restarted, also reports `done`.
 fn discard_earlier_comparisons(reply: &mut RepairReport, age: Duration) -> bool {
     let mut found = false;
     for pair in &mut reply.pairs {

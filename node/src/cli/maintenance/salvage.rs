@@ -1,9 +1,9 @@
 //! `quorate salvage`: shows the records that a node has quarantined, and restores or discards them.
 //!
-//! A node quarantines records that a client may have deleted meanwhile, if all other replicas may
-//! already have forgotten the tombstone. Only an operator can decide what to do with such records. A
-//! restored value is written without a context, like any new value, so it becomes a sibling of existing
-//! values. Its record leaves the quarantine only after all values to restore have been acknowledged.
+//! A node quarantines records that a client may have deleted meanwhile, if all other replicas may already
+//! have purged the tombstone. Only an operator can decide what to do with these records. A restored value is
+//! written without a context, like any new value, so it becomes a sibling of existing values. Its record
+//! leaves the quarantine only after all restored values have been acknowledged.
 
 mod directory;
 mod restore;
@@ -38,7 +38,7 @@ use crate::cli::{
     },
 };
 
-/// The most failures that are listed individually.
+/// The maximum number of failures that are listed individually.
 const FAILURES_SHOWN: usize = 1_000;
 
 /// Show, restore or discard the records that a node has quarantined. Records are quarantined if
@@ -73,7 +73,7 @@ pub(crate) struct SalvageArgs {
     limit: usize,
 }
 
-/// What has happened to a quarantined version of a key in the cluster, since a node set it aside.
+/// The status of a quarantined version, compared with the key's current replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VersionStatus {
     /// A replica holds the version, or a restored copy of it.
@@ -84,7 +84,7 @@ enum VersionStatus {
     Missing,
     /// Like `Missing`, but a replica that may know of a deletion has not responded.
     Unconfirmed,
-    /// The replicas have another state of the document. Each field may be replaced, or missing.
+    /// The replicas hold a different state of the document. Each field may have been overwritten or lost.
     Differs,
 }
 
@@ -238,7 +238,7 @@ impl SalvageArgs {
             ));
         }
         let mut existing = client.admin().buckets().await?;
-        // The list omits the ids.
+        // Fetch each bucket individually, because the bucket list omits ids.
         for info in &mut existing {
             info.id = client.admin().bucket(&info.name).await?.id;
         }
@@ -495,7 +495,7 @@ async fn version_statuses(
     // totally ordered. The version vector cannot show that there: it names only the latest version.
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
-    // The sum of an old copy cannot be merged into a counter, and must not undo its deletion.
+    // Treat an old counter total as replaced: it cannot be merged, and must not undo a later delete.
     let mode = client.admin().bucket(bucket(row)).await?.mode;
     let is_recounted = !clock.is_empty() && mode == Mode::Counter;
     let state = |version: &Version| {
@@ -528,10 +528,10 @@ async fn version_statuses(
     Ok(row.versions.iter().map(state).collect())
 }
 
-/// True if both versions come from the same write. The dot of a strong key names a Paxos ballot, and changes
-/// whenever the replicas agree on the same value again.
+/// True if both versions come from the same write. For a strong key the dot (version id) is not enough: it is
+/// a Paxos ballot, and changes whenever the replicas agree on the same value again.
 fn is_same_version(mode: Mode, one: &Version, other: &Version) -> bool {
-    // The tombstone of an expired value keeps that value's operation id.
+    // Also compare `tombstone`, because an expired value's tombstone keeps the value's operation id.
     let is_same_write = one.op_id == other.op_id
         && one.written_at_ms == other.written_at_ms
         && one.tombstone == other.tombstone;

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CHECK_STORES_EVERY: Duration = Duration::from_secs(2);
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// Let every node check all its stored records, and repair damaged ones.
+/// Make every node check all its stored records, and repair corrupt ones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScrubArgs {
     /// Wait until every node has finished, and has refilled its gaps. Exits with code 1 if data is lost.
@@ -55,7 +55,7 @@ fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
         Right("COVERED"),
         Right("RECORDS"),
         Right("BYTES"),
-        Right("DAMAGED"),
+        Right("CORRUPT"),
     ];
     let responded = rows.iter().filter(|row| !row.silent).map(|row| {
         let covered = if row.running {
@@ -104,7 +104,7 @@ impl ScrubArgs {
             let unfinished = unfinished_nodes(&rows, &awaited);
             let message = if unfinished.is_empty() {
                 let nodes = check_stores(client).await?;
-                // A gap that the scrub has just found may still turn out to be a loss.
+                // Wait until corrupt ranges (gaps) are refetched, because they may prove unrecoverable.
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
                     let losses: Vec<_> =
@@ -160,7 +160,6 @@ async fn check_stores(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
     Ok(nodes)
 }
 
-/// Returns the messages of the nodes' conditions of one kind.
 fn condition_messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = String> {
     let conditions = nodes.iter().flat_map(|node| &node.conditions);
     conditions
@@ -185,7 +184,6 @@ fn unresponsive_nodes(rows: &[ScrubStatus]) -> impl Iterator<Item = &str> {
     unresponsive.map(|row| row.node.as_str())
 }
 
-/// The nodes that have not finished.
 fn unfinished_nodes(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Vec<String> {
     let done = |row: &&ScrubStatus| {
         let number = awaited.get(&row.node).copied().unwrap_or(u64::MAX);

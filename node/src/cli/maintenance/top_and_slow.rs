@@ -27,12 +27,12 @@ use crate::cli::{
     },
 };
 
-/// The rows of the busiest keys, and of each other table. Together they fit a screen; JSON has more.
+/// Row limits for the table of busiest keys and for the other tables, to fit one screen. JSON has more rows.
 const KEY_ROWS: usize = 10;
 const OTHER_ROWS: usize = 5;
-/// The most characters of a key or a name in a table.
+/// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
-/// Follows the error messages, whose "nothing was applied" is true only of one attempt.
+/// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
 const ATTEMPTS_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
     write may have been applied";
 
@@ -76,7 +76,7 @@ impl SlowArgs {
     }
 }
 
-/// Escapes and shortens what a client has chosen. Long keys often differ only at their ends.
+/// Escapes a client-supplied name, and shortens it in the middle, as long keys often differ only at the ends.
 fn cell(bytes: impl AsRef<[u8]>) -> String {
     let text = show_key(bytes.as_ref());
     let mut chars: Vec<char> = text.chars().collect();
@@ -194,8 +194,8 @@ fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
     latest.into_values().chain(note).collect()
 }
 
-/// Returns a line with the total time of the requests that have waited for each replica or disk. It counts
-/// a forwarded write once, and leaves out each cause with under a tenth of the worst time.
+/// Summarises the total request time by the replica or disk that was waited for. Counts a forwarded write
+/// only once, and omits causes with less than a tenth of the largest total.
 fn wait_causes_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {

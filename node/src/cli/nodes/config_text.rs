@@ -7,11 +7,11 @@ use std::fmt::Display;
 use quorate_ring::MAIN_SITE;
 use quorate_server::config::MemberConfig;
 
-/// The section of a configuration whose certificates are in the directory `tls` beside it.
+/// The `[tls]` section of a `node.toml` whose certificates are in the adjacent directory `tls`.
 pub(crate) const TLS_SECTION: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\n\
     key = \"tls/node.key\"\ncluster_key = \"tls/cluster.key\"\n";
 
-/// Returns the line that names a site. A cluster without sites needs none.
+/// Returns the `site` setting, or an empty string for the default site.
 pub(crate) fn site_setting(site: &str) -> String {
     if site == MAIN_SITE {
         String::new()
@@ -20,7 +20,7 @@ pub(crate) fn site_setting(site: &str) -> String {
     }
 }
 
-/// Returns the entry of one founder.
+/// Returns the `[[members]]` entry of one initial member.
 pub(crate) fn member(member: &MemberConfig) -> String {
     let MemberConfig {
         name,
@@ -36,7 +36,7 @@ pub(crate) fn member(member: &MemberConfig) -> String {
     )
 }
 
-/// Returns a list of strings.
+/// Formats the items as a TOML array of strings.
 pub(crate) fn list(items: impl Iterator<Item = impl Display>) -> String {
     let items: Vec<_> = items.map(|item| format!("\"{item}\"")).collect();
     format!("[{}]", items.join(", "))

@@ -110,7 +110,7 @@ pub(crate) struct DevTopology {
     pub(crate) http_origins: Option<Vec<String>>,
 }
 
-/// Rejects a missing engine at once, before `--fresh` deletes anything.
+/// Rejects an engine that is not compiled in during argument parsing, before `--fresh` deletes anything.
 fn parse_engine(name: &str) -> Result<EngineSetting, String> {
     let engine = EngineSetting::try_from(name.to_owned())?;
     if !engine.0.is_compiled_in() {

@@ -1,7 +1,7 @@
 //! `quorate init`: writes all files of a new cluster into one directory.
 //!
-//! Every `node.toml` lists all nodes as founders, so the nodes need no further command. All arguments are
-//! checked before the first file is written, and a directory that is not empty is refused.
+//! Every `node.toml` lists all initial members, so the cluster bootstraps without any further command. All
+//! arguments are validated before the first file is written, and a non-empty directory is rejected.
 
 use std::{
     collections::BTreeSet,
@@ -69,8 +69,7 @@ impl InitialMember {
         let mut parts = text.split(',');
         let (host, port) = host_and_port(parts.next().unwrap_or_default())?;
         let ip = host.parse::<IpAddr>().ok();
-        // A host name may stand for an address that the machine does not have, so listen on all.
-        // `[::]` includes IPv4.
+        // A host name may resolve to a non-local address, so listen on all interfaces. `[::]` includes IPv4.
         let listen = SocketAddr::new(ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)), port);
         let (name, address) = if ip.is_some() {
             (format!("n{number}"), listen.to_string())
@@ -106,7 +105,7 @@ impl InitialMember {
         }
         member.member().map_err(|error| error.to_string())?;
         pki::check_name(&member.name).map_err(|failure| failure.message)?;
-        // The name is also that of the node's directory.
+        // The name becomes the node's directory, so it must not collide with the other generated files.
         let name = Path::new(&member.name);
         let is_profile = name.extension().is_some_and(|end| end == "toml");
         if is_profile || member.name.starts_with('.') || ["ca", "client"].contains(&&*member.name) {

@@ -41,7 +41,7 @@ const CERT_VALIDITY: Duration = Duration::from_hours(24 * 365 * 5);
 /// The key that signs tokens. It never leaves the CA's directory.
 pub(super) const TOKEN_KEY: &str = "token.key";
 
-/// The user for whom a certificate or a token is made.
+/// The user to whom a certificate or a token is issued.
 #[derive(Debug, clap::Args)]
 pub(crate) struct UserArgs {
     /// The user's role, which limits the operations that are allowed.
@@ -105,13 +105,13 @@ impl IssuedFiles {
     }
 }
 
-/// A certificate authority, loaded from a directory that `tls ca` has created.
+/// A certificate authority, read from a directory that `tls ca` has created.
 pub(super) struct CertificateAuthority {
     dir: PathBuf,
     cluster: u128,
     pub(super) name: String,
     issuer: Issuer<'static, KeyPair>,
-    /// The certificate of the key that signs.
+    /// The CA certificate that matches the current signing key.
     pub(super) signer: TrustAnchor,
     /// The other certificate in `ca.pem`, while the CA is being replaced.
     pub(super) other_anchor: Option<TrustAnchor>,
@@ -297,7 +297,7 @@ impl CertificateAuthority {
         anchors.map(|anchor| anchor.pem.as_str()).collect()
     }
 
-    /// Loads the certificate in `dir`, and checks that it belongs to this cluster.
+    /// Reads the certificate in `dir`, and checks that it belongs to this cluster.
     pub(super) fn read_issued(&self, dir: &Path) -> Result<IssuedCert, Failure> {
         let cert = IssuedCert::read(dir)?;
         if cert.identity.cluster != self.cluster {
@@ -342,7 +342,7 @@ impl CertificateAuthority {
         params
             .distinguished_name
             .push(DnType::CommonName, identity.name.clone());
-        // RFC 5280 requires this extension, and Python's TLS library refuses a certificate without it.
+        // RFC 5280 requires this extension, and Python's TLS library rejects a certificate without it.
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -509,8 +509,8 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a directory for private keys, and makes git ignore it. An existing directory may be a whole
-/// repository, so git ignores only the keys and certificates in it. Fails if it has one of `files`.
+/// Creates a git-ignored directory for private keys. In an existing directory, which may be a whole
+/// repository, only keys and certificates are ignored. Fails if any of `files` already exists.
 fn create_key_dir(dir: &Path, files: &[&str]) -> Result<(), Failure> {
     if let Some(file) = files.iter().find(|file| dir.join(file).exists()) {
         return Err(Failure::usage(format!(

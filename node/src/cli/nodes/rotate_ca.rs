@@ -1,8 +1,8 @@
 //! `quorate tls rotate`: replaces the CA of a running cluster.
 //!
-//! Everybody trusts the new CA before anybody shows a certificate of it, and everybody has such a
-//! certificate before anybody stops trusting the old one. So any two parties accept each other, as long as
-//! they are at most one step apart. The cluster's id is in `cluster.toml`, and stays.
+//! All nodes and clients first trust the new CA, then switch to certificates from it, and only then stop
+//! trusting the old CA. Any two parties therefore accept each other while they are at most one step apart.
+//! The cluster id in `cluster.toml` does not change.
 //!
 //! | after | `ca.pem` | `ca.key` | `next.key` |
 //! |---|---|---|---|
@@ -118,16 +118,16 @@ impl RotationArgs {
                      rotation, run `quorate tls rotate retire` first",
                 ));
             }
-            // A key without a certificate is left from an interrupted step, and nobody trusts it.
+            // A `next.key` without a certificate is left over from an interrupted run, and safe to replace.
             (None, _) => {}
         }
         let key = KeyPair::generate().map_err(pki::internal)?;
-        // Some TLS libraries tell CAs apart by their names only.
+        // Give the new CA a unique name, because some TLS libraries distinguish CAs only by name.
         let mut suffix = [0; 4];
         pki::fill_random(&mut suffix)?;
         let subject = format!("Quorate cluster {} {}", authority.name, hex(&suffix));
         let (certificate, _) = pki::self_signed(&subject, &key, None)?;
-        // The key comes first: two certificates without it mean that `sign` is done.
+        // Write the key first: two certificates without `next.key` would mean that the `sign` step is done.
         replace_file(&next, key.serialize_pem().as_bytes(), 0o600)?;
         let both = format!("{}{certificate}", authority.signer.pem);
         Ok(replace_file(
@@ -160,7 +160,7 @@ impl RotationArgs {
         Ok(File::open(&self.ca)?.sync_all()?)
     }
 
-    /// Checks that every certificate is of the CA that signs now.
+    /// Checks that every certificate was issued by the current signing CA.
     fn check_signed(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         for dir in &self.dirs {
             if authority.read_issued(dir)?.issuer != authority.signer.subject {
@@ -204,8 +204,8 @@ fn missing_step_error(why: &str, step: &str) -> Failure {
     ))
 }
 
-/// Returns the lines of `cluster.key`. The first authenticates contexts, and never changes. The others
-/// are the public keys that check tokens, the newest last.
+/// Returns the lines of `cluster.key`. The first is the secret that authenticates causal contexts, and never
+/// changes. The others are the public keys that verify access tokens, the newest last.
 fn cluster_key_lines(authority: &CertificateAuthority) -> Vec<&str> {
     authority.secret.split_whitespace().collect()
 }
@@ -219,14 +219,14 @@ fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
     )?)
 }
 
-/// Replaces the key that signs tokens, and accepts it beside the old one. Does nothing if there are two.
+/// Replaces the token signing key, but keeps accepting the old one. Does nothing if both are already listed.
 fn add_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Failure> {
     let mut lines = cluster_key_lines(authority);
     if lines.len() > 2 {
         return Ok(());
     }
     let signing = SigningKey::generate()?;
-    // The private key comes first: a second public key means that this step is done.
+    // Write the private key first, because a second public key marks this step as done.
     replace_file(
         &ca.join(pki::TOKEN_KEY),
         signing.secret_line().as_bytes(),

@@ -1,7 +1,7 @@
 //! `quorate serve`: runs a node, with its configuration and the flags that override it.
 //!
-//! The first node founds the cluster, and the others join through any member. Alternatively, a few
-//! nodes can found it together, if each configuration lists all of them.
+//! The first node bootstraps the cluster, and the others join through any member. Alternatively, several
+//! initial members can bootstrap it together, if each configuration lists all of them.
 
 use std::{env, io, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 

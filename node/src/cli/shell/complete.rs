@@ -1,8 +1,7 @@
 //! Completion at the prompt: commands, options, their values, and earlier arguments.
 //!
-//! Commands and options come from the grammar that also parses, so none is missing. Names of
-//! buckets, keys and nodes are not requested from the cluster, which may be down. They are
-//! completed from earlier lines with the same argument.
+//! Commands and options come from the clap grammar, so they are always complete. Bucket, key and node names
+//! come from the same argument in the history, and not from the cluster, which may be down.
 
 use std::{borrow::Cow, collections::BTreeSet};
 

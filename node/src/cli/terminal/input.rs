@@ -74,8 +74,8 @@ impl ValueInput {
     }
 }
 
-/// Parses a sort key or a bound. It may begin with a hyphen, but must not look like an option: in
-/// `--sort $UNSET --if-absent`, it would swallow the condition.
+/// Parses a sort key or a range bound. It may begin with a hyphen, but must not look like an option.
+/// Otherwise `--sort $UNSET --if-absent` would use `--if-absent` as the sort key.
 pub(crate) fn not_an_option() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|text: OsString| {
         if matches!(text.as_bytes(), [b'-', b'-', b'a'..=b'z', ..]) {

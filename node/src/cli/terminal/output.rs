@@ -1,7 +1,7 @@
 //! The output of commands.
 //!
-//! Answers go to stdout, as a table or as JSON. Notes and progress go to stderr. If the reader of
-//! stdout closes it, the program ends quietly.
+//! Results go to stdout, as a table or as JSON. Notes and progress go to stderr. If stdout is a closed pipe,
+//! the program exits quietly.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ use serde_json::{json, value::RawValue};
 
 use crate::cli::failure::Failure;
 
-/// How answers are written.
+/// The format of a command's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
     /// A human-readable table.
@@ -30,7 +30,7 @@ pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
     Failure::usage(text.trim_start_matches("error: ").trim_end())
 }
 
-/// The destination of answers: stdout, or the single line of JSON that `quorate shell` prints for
+/// The destination of a command's result: stdout, or the single line of JSON that `quorate shell` prints for
 /// each command.
 #[derive(Debug)]
 pub(crate) struct Out {
@@ -46,13 +46,13 @@ enum Sink {
 }
 
 impl Out {
-    /// Prints answers to stdout.
+    /// Prints results to stdout.
     pub(crate) fn stdout(format: OutputFormat) -> Self {
         let sink = Sink::Stdout(BufWriter::new(Stdout));
         Self { format, sink }
     }
 
-    /// Collects the answer as JSON instead of printing it. [`into_captured`](Self::into_captured) returns it.
+    /// Captures the result as JSON for [`into_captured`](Self::into_captured), instead of printing it.
     pub(crate) fn capturing() -> Self {
         Self {
             format: OutputFormat::Json,
@@ -64,13 +64,13 @@ impl Out {
         self.format
     }
 
-    /// Returns whether the answer is collected for a program that drives `quorate shell`, which expects
-    /// exactly one answer per command.
+    /// Returns whether the output is captured for a program that drives `quorate shell`, which expects
+    /// exactly one result per command.
     pub(crate) const fn is_captured(&self) -> bool {
         !matches!(self.sink, Sink::Stdout(_))
     }
 
-    /// Returns the answer that was collected instead of printed, or the collected items of a stream.
+    /// Returns the captured result. A stream becomes an object with the array `items`.
     pub(crate) fn into_captured(self) -> Box<RawValue> {
         match self.sink {
             Sink::Captured(value) => value,
@@ -79,7 +79,7 @@ impl Out {
         }
     }
 
-    /// Writes the whole answer of a command: as JSON, or as lines for people.
+    /// Writes the complete result of a command, as JSON or as human-readable lines.
     pub(crate) fn print(
         &mut self,
         view: impl Serialize,
@@ -170,8 +170,7 @@ impl Write for Stdout {
     }
 }
 
-/// Exits with code 0 if a write to stdout failed because the reader wants no more, as in
-/// `quorate keys b | head`.
+/// Exits with code 0 if a write to stdout failed with a broken pipe, as in `quorate keys b | head`.
 pub(crate) fn exit_if_pipe_closed(error: &io::Error) {
     if error.kind() == io::ErrorKind::BrokenPipe {
         std::process::exit(0);
@@ -201,7 +200,7 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-/// Writes a line to stderr that is not part of the answer.
+/// Writes a warning or a progress message to stderr.
 pub(crate) fn note(text: &str) {
     // Ignore errors: a note is not essential.
     let _ = writeln!(io::stderr().lock(), "{text}");

@@ -177,7 +177,7 @@ pub(crate) fn is_program(word: &OsString) -> bool {
     matches!(last, Some(Component::Normal(name)) if name == "quorate")
 }
 
-/// Describes each field of a document that has conflicts, with the values that are not shown.
+/// Describes each conflicting field of a document, with the concurrent values that did not win.
 pub(crate) fn show_conflicts(version: &Version) -> impl Iterator<Item = String> {
     let omitted = version.omitted_conflicts;
     let more =

@@ -28,7 +28,7 @@ const FATAL: [Signal; 14] = [
 pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
 
 impl Signals {
-    /// Installs the handlers. A signal that is ignored, as under `nohup`, stays so, also for children.
+    /// Installs the handlers. Ignored signals, as under `nohup`, stay ignored here and in child processes.
     pub(crate) fn catch() -> io::Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

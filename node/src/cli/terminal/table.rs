@@ -1,4 +1,4 @@
-//! Tables for people: aligned columns under a line of headings, without borders.
+//! Human-readable tables: aligned columns under a line of headings, without borders.
 
 use std::borrow::Borrow;
 

@@ -1,8 +1,8 @@
-//! Repeats a query and shows each new answer: `--watch`.
+//! `--watch`: repeats a query and shows each new result.
 //!
-//! On a terminal, the newest answer replaces the previous one. Elsewhere, each answer that differs
-//! from the last is appended, as a table or as a line of JSON, so that it can be stored or piped.
-//! The program continues even if the cluster does not answer for a while.
+//! On a terminal, the newest result replaces the previous one. Otherwise each changed result is appended, as
+//! a table or as a line of JSON, so that it can be stored or piped. Polling continues while the cluster is
+//! unavailable.
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -19,10 +19,10 @@ use crate::cli::failure::Failure;
 /// The interval between queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval between notes that differ only in their figures.
+/// The interval between progress updates while the reason for waiting stays the same.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
-/// An answer, as JSON and as lines for people.
+/// A command's result, both as JSON and as human-readable lines.
 pub(crate) struct RenderedOutput {
     pub(crate) json: Value,
     pub(crate) lines: Vec<String>,
@@ -73,7 +73,7 @@ impl WaitNotes {
         self.report_jobs(reasons.first().map_or("", String::as_str), []);
     }
 
-    /// Prints a reason with the progress of a job on each node. Repeats that now and then while jobs run.
+    /// Prints the reason for waiting and each node's job progress, if the reason is new or an update is due.
     pub(crate) fn report_jobs<'a>(
         &mut self,
         reason: &str,
@@ -94,7 +94,7 @@ impl WaitNotes {
     }
 }
 
-/// Prints successive answers to stdout. On a terminal, each is drawn over the previous one.
+/// Prints successive results to stdout. On a terminal, each is drawn over the previous one.
 #[derive(Default)]
 pub(crate) struct Screen {
     drawn: bool,
@@ -112,8 +112,7 @@ impl Screen {
         }
         for line in lines {
             text.push_str(line);
-            // On a terminal, end the line with the escape code that erases what the previous answer
-            // left on it.
+            // On a terminal, erase the rest of the line, which may still show the previous result.
             text.push_str(if terminal { "\x1b[K\n" } else { "\n" });
         }
         if terminal {

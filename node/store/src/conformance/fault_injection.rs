@@ -27,9 +27,9 @@ pub(super) enum DiskResource {
     Inodes,
 }
 
-/// A store as the node sees it, with the means to break it.
+/// A simulated or real store, with methods to inject faults.
 pub(super) enum FaultyStore {
-    /// The key is that of a corrupt block that no read has met yet.
+    /// Also holds the key of a corrupt block that has not been read yet, if any.
     Simulated(Box<MemoryEngine>, Option<Bytes>),
     Real(Option<DiskEngine>, TempDir),
 }
@@ -72,8 +72,8 @@ impl FaultyStore {
         }
     }
 
-    /// The simulator has a fault for each state of a corrupt block: an unreadable key until the block can
-    /// be repaired, and a lost block afterwards.
+    /// Simulates the repair of a corrupt block: once the disk accepts writes, the unreadable key becomes a
+    /// lost range.
     fn repair_if_simulated(&mut self) {
         if let Self::Simulated(engine, corrupt) = self
             && engine.commit(&[], crate::Persist::Now).is_ok()
@@ -164,7 +164,7 @@ impl FaultyStore {
         files
     }
 
-    /// Stops the store, and flips a bit in a block that leads to this incompressible value.
+    /// Stops the store, and flips a bit in the data, index or filter block for this incompressible value.
     pub(super) fn corrupt(&mut self, key: &Bytes, value: &[u8], block: BlockKind) {
         self.stop();
         if let Self::Simulated(engine, corrupt) = self {
@@ -179,7 +179,7 @@ impl FaultyStore {
             }
             return;
         }
-        // fjall would replay flushed commits too, until it has begun its next journal.
+        // Empty the journals, or fjall would replay the flushed commits and so mask the corruption.
         for journal in self
             .files()
             .iter()
@@ -211,7 +211,7 @@ impl FaultyStore {
         assert_ne!(flipped, 0, "the value is in no SSTable");
     }
 
-    /// Fills the [small disk](super::child::rerun_on_small_disk) until only `left` bytes or inodes are free.
+    /// Fills the small test disk until only `left` bytes or inodes are free.
     pub(super) fn fill_disk(&mut self, resource: DiskResource, left: u64) {
         if let Self::Simulated(engine, _) = self {
             return engine.set_full(left == 0);

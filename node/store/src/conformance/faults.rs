@@ -272,7 +272,7 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
     }
 }
 
-/// Gives each attempt a little more room, so that it fails at a later step.
+/// Gives each repair attempt a little more disk space, so that it fails at a later step.
 fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else {
         return;
@@ -350,7 +350,7 @@ fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
 
 fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
-    // The first block also has the commit number. The block of the old value lies below another corrupt one.
+    // Key 0 shares a block with the commit number. The last victim is in a level below another corrupt block.
     let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
     for (number, version) in victims {
         case.store

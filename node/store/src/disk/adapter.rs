@@ -1,4 +1,4 @@
-//! What the store needs of an engine: one ordered map of bytes, with atomic batches.
+//! The interface that fjall and RocksDB implement: one ordered map of bytes, with atomic batches.
 
 use std::{any::Any, ops::Range};
 
@@ -10,14 +10,14 @@ use super::{
 };
 use crate::engine::Persist;
 
-/// An [engine key](super::layout) and its value.
+/// An [engine key](super::key_layout) and its value.
 pub(crate) type Entry = (Bytes, Bytes);
 /// The entries of a range. The caller must stop at the first error.
 pub(crate) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, ReadError>> + 'a>;
 
 /// An open engine. Any thread may read; only the holder of the store's writer writes.
 pub(crate) trait EngineAdapter: Any + Send + Sync {
-    /// Begins a read. A thread must not hold two views at once.
+    /// Begins a read. A thread must not hold two views at a time.
     fn view(&self) -> Box<dyn EngineView + '_>;
 
     /// Returns whether this error of a read may be due to a corrupt SSTable or a bad sector.
@@ -36,7 +36,7 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
     /// Makes every earlier batch durable.
     fn sync(&self) -> Result<(), WriteError>;
 
-    /// Returns the free disk space, in bytes, without which the engine could not reclaim any.
+    /// Returns the free disk space, in bytes, that the engine needs to run a compaction.
     fn compaction_headroom(&self) -> u64 {
         0
     }
@@ -60,8 +60,8 @@ pub(crate) trait EngineView {
     /// Iterates over a range. The iterator ends without an error only if it has returned every entry.
     fn range(&self, range: Range<Vec<u8>>, reverse: bool) -> Entries<'_>;
 
-    /// Returns a stored or deleted key about `entries` into the range, if a scan could otherwise pass more
-    /// than `delete_markers_max` deletion markers. An engine that compacts such runs away needs no horizon.
+    /// Returns a key about `entries` entries into the range at which to stop a scan, if the scan could
+    /// otherwise skip more than `markers_max` deletion markers. `None` if the scan needs no such limit.
     fn scan_horizon(
         &self,
         _range: &Range<Vec<u8>>,
@@ -84,10 +84,10 @@ pub(crate) struct CommitBatch<'a> {
 /// Why an engine could not read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// Another attempt would fail too.
+    /// The data is corrupt, so retrying cannot help.
     #[error("{0}")]
     Corrupt(String),
-    /// The operating system reported an error, which may pass.
+    /// The operating system reported an error, which may be transient.
     #[error("{0}")]
     Io(String),
 }

@@ -16,10 +16,10 @@ use std::{
 use rustix::io::Errno;
 
 const SECTOR_BYTES: usize = 4096;
-/// How often a sector must fail again to count as bad, and the pause before each attempt.
+/// How many retries must fail before a sector counts as bad, and the pause before each.
 const ATTEMPTS: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The attempts if all of a file's sectors fail, which is more likely to be an outage.
+/// The number of retries if all of a file's sectors fail, which more likely indicates a disk outage.
 const WHOLE_FILE_ATTEMPTS: usize = 120;
 
 pub(crate) fn is_eio(error: &io::Error) -> bool {
@@ -38,7 +38,7 @@ impl BadSectors {
     ///
     /// # Errors
     ///
-    /// If the disk does not work well enough to tell.
+    /// If the disk fails in other ways too, so that bad sectors cannot be distinguished from an outage.
     pub(crate) fn find(dir: &Path, file: &Path) -> io::Result<Option<Self>> {
         let offsets = failing_offsets(file)?;
         if offsets.is_empty() {
@@ -72,7 +72,7 @@ impl BadSectors {
         Ok(Some(found))
     }
 
-    /// Fails unless exactly these sectors are still unreadable. Call it before data is given up.
+    /// Fails unless exactly these sectors are still unreadable. Call it before discarding their data.
     pub(crate) fn check_unchanged(&self) -> io::Result<()> {
         let is_unchanged = failing_offsets(&self.file)? == self.offsets;
         is_unchanged

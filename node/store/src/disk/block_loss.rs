@@ -6,9 +6,9 @@
 //! | lost | change |
 //! |---|---|
 //! | records | a gap is opened, and possibly superseded records move to the quarantine |
-//! | pieces | a gap is opened for their records, which read as corrupt until they are refilled |
+//! | chunks | a gap is opened for their records, which read as corrupt until they are refilled |
 //! | hints | possibly superseded hints are emptied, so that the node counts them as lost |
-//! | the node's own state | it is restored from the writer's copy |
+//! | the node's metadata | it is restored from the writer's copy |
 //! | Merkle hashes | their seal is deleted |
 //! | other derived rows | a gap without records is opened, because any gap makes the node rebuild them |
 #![expect(
@@ -34,14 +34,14 @@ use super::{
     writer::Writer,
 };
 
-/// Marks a loss of derived rows. No bucket has this id, so there is nothing to refill.
+/// A placeholder gap that makes the node rebuild its derived tables. No bucket has this id.
 const GAP_WITHOUT_RECORDS: Gap = Gap {
     bucket: Some(BucketId(u64::MAX)),
     ..Gap::new(0, 0)
 };
 
-/// Returns the writes that withdraw an older row, which a corrupt block may have overwritten or deleted.
-/// `view` supplies the pieces of a record.
+/// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
+/// `view` supplies the chunks of a record.
 pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Bytes) -> Vec<Write> {
     let Some(table) = table_of(full_key) else {
         return Vec::new();
@@ -55,7 +55,7 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
             key,
             value: Bytes::new(),
         }],
-        // Pieces and quarantined records are never overwritten, so they cannot be outdated.
+        // Chunks and quarantined records are never overwritten, so they cannot be outdated.
         Table::Chunks => Vec::new(),
         Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
         Table::Meta | Table::Trees | Table::Index | Table::Feed | Table::DueWork => {
@@ -64,7 +64,7 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
     }
 }
 
-/// Returns the writes that move a record to the quarantine, or `None` if some of its pieces are gone.
+/// Returns the writes that move a record to the quarantine, or `None` if some of its chunks are gone.
 fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
     for chunk in chunks::keys(key, head) {
@@ -74,17 +74,17 @@ fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
     let reason = QuarantineReason::LostWrites;
     let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
-    // A commit that waits for this repair may rely on the pieces.
+    // A commit that waits for this repair may rely on the chunks.
     writes.retain(|write| write.table() != Table::Chunks);
     (!writes.is_empty()).then_some(writes)
 }
 
-/// Returns the writes that record the loss of these key ranges. Apply them after those of [`invalidate_row`].
-/// `corrupt` reads the store while it still has the corrupt blocks. `surviving` returns only rows that remain.
+/// Returns the writes that record the loss of these key ranges, to be applied after [`invalidate_row`]'s.
+/// `corrupt` reads the store with its corrupt blocks, and `surviving` returns only the rows that remain.
 ///
 /// # Errors
 ///
-/// If the node's own state is affected, and the writer has no copy of it.
+/// If the node's metadata is affected, and the writer has no copy of it.
 pub(crate) fn writes_for_loss(
     writer: &Writer,
     corrupt: &dyn EngineView,
@@ -119,7 +119,7 @@ pub(crate) fn writes_for_loss(
     Ok(batch)
 }
 
-/// Returns the gaps that cover the records whose pieces were in the range `lost`.
+/// Returns the gaps that cover the records whose chunks were in the range `lost`.
 fn chunk_gaps(
     surviving: &dyn EngineView,
     lost: &KeyRange,

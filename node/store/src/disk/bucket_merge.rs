@@ -1,8 +1,8 @@
-//! Knows which buckets have records, and merges them for a scan in the order of tokens.
+//! Tracks which buckets have records, and merges the buckets' records into token order for a scan.
 //!
-//! A merge reads one bucket after the other, each only as far as the page reaches by then. It begins with the
-//! bucket that had most records in the last page. A heap of iterators would instead look for the next record
-//! of every bucket, for each page, and in an emptied bucket that passes millions of deletion markers.
+//! A merge reads the buckets one after another, each only up to the page's current last key. It begins with
+//! the bucket that had the most records in the last page. A heap of iterators would instead seek every
+//! bucket's next record for each page, which in an emptied bucket skips millions of deletion markers.
 //!
 //! Tokens are spread evenly, so the last page also tells where the next one will end. The merge reads up to
 //! there first. Otherwise the first buckets would read many records that later ones push out of the page.
@@ -23,16 +23,16 @@ use super::{adapter::Entry, key_layout::store_key};
 /// The buckets that may have records. The list is not stored, so it cannot differ from the records.
 #[derive(Debug, Default)]
 pub(crate) struct KnownBuckets {
-    /// For each bucket, the number of the last commit that put a record. Zero if that was before the start.
+    /// For each bucket, the number of the last commit that put a record. Zero if that was before startup.
     last_put: BTreeMap<BucketId, u64>,
     /// How many commits have begun. All but the last have ended.
     commits: u64,
-    /// True once the buckets from before the start are in the list.
+    /// True once the buckets that existed at startup have been added.
     is_complete: bool,
     pub(crate) density: Option<PageDensity>,
 }
 
-/// What the last full page was like. It changes only the cost of a merge, never its result.
+/// The record density of the last full page, used to predict where the next one ends. It affects only speed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageDensity {
     densest_bucket: BucketId,
@@ -85,8 +85,8 @@ impl KnownBuckets {
         self.is_complete = true;
     }
 
-    /// Forgets a bucket that a scan has found empty, unless the scan may have missed a put. `commits` had
-    /// begun before the scan.
+    /// Removes a bucket that a scan has found empty, unless the scan may have missed a put. `commits` is the
+    /// number of commits begun before the scan.
     pub(crate) fn remove_if_unchanged(&mut self, bucket: BucketId, commits: u64) {
         if self.last_put.get(&bucket).is_some_and(|put| *put < commits) {
             self.last_put.remove(&bucket);
@@ -112,7 +112,7 @@ pub(crate) struct BucketMerge {
     pub(crate) entries: Vec<Entry>,
     /// The bytes of the store keys and values in `entries`.
     bytes: usize,
-    /// True if the range has more records, or damage.
+    /// True if the range has more records, or the page ends early because of corruption.
     pub(crate) more: bool,
 }
 
@@ -155,7 +155,7 @@ impl BucketMerge {
             .position(|(at, (key, value))| {
                 bytes += store_key(key).len() + value.len();
                 let is_full = at + 1 >= self.bounds.items_max || bytes >= self.bounds.bytes_max;
-                // Nothing is known of this bucket after its last record, so the page must not go beyond it.
+                // This bucket was read only up to `cut_off`, so the page must end there.
                 let is_cut_off = cut_off == Some(key);
                 is_cut_off || (is_full && at + 1 < self.entries.len())
             });

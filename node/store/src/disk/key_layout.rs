@@ -5,8 +5,8 @@
 //! other tables   table u8 | store key
 //! ```
 //!
-//! So each bucket is one range, in which the records have the order of their tokens. Pieces are only read
-//! one by one. They keep the order of tokens, in which a damaged block makes the narrowest gap.
+//! Each bucket is thus one range, with its records in token order. Chunks are never scanned, so they stay in
+//! token order across buckets, which minimises the token range lost with a corrupt block.
 
 use std::ops::Range;
 
@@ -46,8 +46,8 @@ pub(crate) fn store_key(engine_key: &[u8]) -> &[u8] {
 
 /// Returns the engine's key for a key or a bound. Only the table of records has buckets.
 pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
-    // A bound may come from a client's cursor, and fjall panics at very long ones. No stored key
-    // lies between a bound and its first bytes, if those are more than any key has.
+    // Truncate long bounds, which may come from a client's cursor and make fjall panic. The result is the
+    // same, because the truncated bound is still longer than any stored key.
     let key = &key[..key.len().min(KEY_BYTES_MAX + 1)];
     let mut full = Vec::with_capacity(9 + key.len());
     full.push(table as u8);
@@ -81,7 +81,7 @@ pub(crate) fn within_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange>
     (!part.is_empty()).then_some(part)
 }
 
-/// Returns the numbers that follow `prefix` in the keys of `range`. The bounds need not be whole keys.
+/// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
 pub(crate) fn tokens_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
     let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of);
     Gap::new(
@@ -90,7 +90,7 @@ pub(crate) fn tokens_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
     )
 }
 
-/// Returns the gaps that cover the records in `lost`. `buckets` are all that had records, if they are known.
+/// Returns the token ranges of the records in `lost`. `buckets` lists all non-empty buckets, if known.
 pub(crate) fn record_gaps(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let gap_in = |bucket: BucketId| {
         let prefix = key_in_bucket(Table::Objects, bucket, &[]);

@@ -18,16 +18,16 @@ pub(crate) struct OpenedEngine {
     pub(crate) maintain: MaintenanceFn,
     /// The number of its last commit.
     pub(crate) sequence: u64,
-    /// The evidence, if commits before the last one are missing.
+    /// A description of the loss, if commits before the last one are missing.
     pub(crate) missing_commits: Option<String>,
     pub(crate) trimmed_journal: Option<TrimmedJournal>,
 }
 
 /// Why an engine did not open.
 pub(crate) enum EngineOpenError {
-    /// Its files must be set aside. `has_commits` is true if they are known to have held a commit.
+    /// The engine's files must be quarantined. `has_commits` is true if they are known to have held a commit.
     Corrupt { reason: String, has_commits: bool },
-    /// Its files may be intact.
+    /// Any other error. The engine's files may be intact.
     Error(OpenError),
 }
 
@@ -65,7 +65,7 @@ impl MaintenanceThread {
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
         self.adapter.queue().update(|state| state.stop = true);
-        // The lock keeps a repair from being cut in two.
+        // Hold the writer's lock, so that the engine does not close in the middle of a repair.
         let writer = self.writer.lock();
         self.adapter.close();
         drop(writer);

@@ -21,10 +21,10 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The pause after a failed repair is this, plus four times the duration of the attempt.
 const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
-/// A repair fails if it is the second within this time to find nothing, so that it is not repeated at once.
+/// If two repairs within this time find no corruption, the second counts as failed, which causes a backoff.
 const NOOP_REPAIR_WINDOW: Duration = Duration::from_mins(10);
 
-/// The evidence that an SSTable may be corrupt.
+/// A request to check and repair the SSTables, with the error that prompted it.
 #[derive(Clone, Debug)]
 pub(crate) struct RepairRequest {
     /// The engine's key at which a read has failed. Empty if something else has failed.
@@ -67,7 +67,7 @@ impl From<WriteError> for RepairError {
 /// Why an engine did not write or sync.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
-    /// The engine refuses everything until the maintenance thread has repaired it. Nothing was written.
+    /// The engine rejects everything until the maintenance thread has repaired it. Nothing was written.
     #[error("a compaction or a flush has failed")]
     NeedsRepair,
     #[error(transparent)]
@@ -114,7 +114,7 @@ pub(crate) struct MaintenanceState {
     noop_repair_at: Option<Instant>,
     /// How many repairs have succeeded.
     pub(crate) repairs: u64,
-    /// Why the store refuses all further commits.
+    /// Why the store rejects all further commits.
     pub(crate) failure: Option<String>,
     /// Compaction requests are numbered; this is the number of the latest one.
     pub(crate) requested_compaction: u64,
@@ -148,7 +148,7 @@ impl MaintenanceQueue {
         self.changed.notify_all();
     }
 
-    /// Refuses all further commits.
+    /// Rejects all further commits.
     pub(crate) fn fail(&self, operation: &str, error: &impl fmt::Display) -> WriteError {
         let mut state = self.state();
         let reason = state
@@ -163,7 +163,7 @@ impl MaintenanceQueue {
         self.state().failure.clone().map_or(Ok(()), failed)
     }
 
-    /// Fails if the engine is closing or has failed, so that a repair must not go on.
+    /// Fails if the engine is closing or has failed, in which case a repair must stop.
     pub(crate) fn check_running(&self) -> Result<(), RepairError> {
         if self.state().stop {
             return Err(RepairError::Io("the store is closing".to_owned()));
@@ -171,7 +171,7 @@ impl MaintenanceQueue {
         Ok(self.check_not_failed()?)
     }
 
-    /// Asks the maintenance thread for a repair, unless one is pending. See [`RepairRequest`] for the arguments.
+    /// Asks the maintenance thread for a repair, unless one is pending. See [`RepairRequest`].
     pub(crate) fn request_repair(
         &self,
         key: &[u8],
@@ -189,7 +189,7 @@ impl MaintenanceQueue {
     /// Blocks during the first attempt at a pending repair. Fails if the repair is still pending afterwards.
     pub(crate) fn await_repair(&self) -> Result<(), RepairError> {
         let waited = self.changed.wait_while(self.state(), |state| {
-            // That pause only saves work, and is no reason to call a record unreadable.
+            // Also wait out the backoff after a repair that found nothing: the record may well be readable.
             let is_paused = matches!(state.failed_repair, Some((RepairError::NothingFound, _)));
             (state.must_interrupt() || is_paused && state.failure.is_none()) && !state.stop
         });

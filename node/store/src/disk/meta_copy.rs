@@ -1,8 +1,8 @@
-//! A copy of the node's own state, in a file outside the engine.
+//! A copy of the node's metadata (the `Meta` table), in a file outside the engine.
 //!
-//! No other replica has this state. Without the copy, a corrupt block that is found at startup could cost the
-//! node its identity, and with it all its data. The file is not synced: the [mark](crate::mark) holds its
-//! hash for as long as it is current, so a torn or outdated copy is ignored.
+//! No other replica has this metadata. Without the copy, a corrupt block found at startup could cost the node
+//! its identity, and with it all its data. The file is not synced: the [commit marker](crate::commit_marker)
+//! holds its hash for as long as it is current, so a torn or outdated copy is ignored.
 
 use std::{collections::BTreeMap, fs, io::Write as _, path::Path};
 

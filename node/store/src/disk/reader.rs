@@ -1,4 +1,4 @@
-//! Reads the store from any thread: completes records with their pieces, merges buckets, and retries.
+//! Reads the store from any thread: completes records with their chunks, merges buckets, and retries.
 
 use std::{
     fmt,
@@ -98,7 +98,7 @@ impl DiskReader {
             return self.scan_all(table, bounds);
         };
         let range = engine_range(table, bounds);
-        // Most scans are full after a few entries, so the horizon begins near and moves out in steps.
+        // Most pages fill after a few entries, so start with a close stopping key and widen in steps.
         let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
         loop {
             entries = entries.min(markers_max);
@@ -129,7 +129,7 @@ impl DiskReader {
         }
     }
 
-    /// Scans, however many markers of deleted keys are in the way.
+    /// Scans one page, with no limit on the number of deletion markers skipped.
     fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
         let commits = self.buckets().commits();
         let page = self.read_range(table, bounds, |view, entries| {
@@ -157,14 +157,14 @@ impl DiskReader {
                     })
                 })?;
             page.more |= merge.more;
-            // If all these records were deleted meanwhile, the caller would have no key to go on from.
+            // Retry if all these records were deleted meanwhile: the caller needs a key to resume from.
             if !(page.more && page.items.is_empty()) {
                 return Ok(page);
             }
         }
     }
 
-    /// Returns the first records of the range, without their pieces.
+    /// Returns the first records of the range, without their chunks.
     fn merge_buckets(&self, bounds: &ScanBounds) -> Result<BucketMerge, Unreadable> {
         let buckets = self.list_buckets()?;
         let density = self.buckets().density;
@@ -252,12 +252,12 @@ impl DiskReader {
         self.engine
     }
 
-    /// Returns the engine's current figures, without reading the disk.
+    /// Returns the engine's current statistics, without reading the disk.
     pub fn statistics(&self) -> Statistics {
         self.adapter.statistics()
     }
 
-    /// Returns the reason if the store refuses all further commits. The node must then restart. A read or a
+    /// Returns the reason if the store rejects all further commits. The node must then restart. A read or a
     /// compaction can cause this, so an idle node has to poll.
     pub fn failure(&self) -> Option<String> {
         self.queue().state().failure.clone()
@@ -268,7 +268,7 @@ impl DiskReader {
         self.adapter.disk_bytes()
     }
 
-    /// Returns the ranges of tokens in which records may be missing, because damaged blocks were
+    /// Returns the ranges of tokens in which records may be missing, because corrupt blocks were
     /// dropped.
     pub fn gaps(&self) -> Vec<Gap> {
         let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
@@ -288,7 +288,7 @@ impl DiskReader {
         self.queue().state().reclaim_policy.only_on_request = is_deferred;
     }
 
-    /// Unless `is_allowed` or the disk is nearly full, the store waits before it reopens to reclaim space.
+    /// Sets whether the store may reopen (pausing requests) to reclaim space. Ignored on a nearly full disk.
     pub fn set_reopen_allowed(&self, is_allowed: bool) {
         self.queue().state().reclaim_policy.defers_reopen = !is_allowed;
     }
@@ -309,8 +309,8 @@ impl DiskReader {
 
     /// Runs a read that begins at `key`, and requests a repair if it fails.
     ///
-    /// The node overwrites an unreadable record with the copies of other replicas, which may be older. So an
-    /// error that may pass, or that a repair may remove without loss, must look like a slow disk.
+    /// The node overwrites an unreadable record with other replicas' copies, which may be older. So if an
+    /// error may be transient, or repairable without loss, the read waits and retries instead of failing.
     fn read_with_repair<T>(
         &self,
         key: &[u8],
@@ -334,7 +334,7 @@ impl DiskReader {
             }
             let may_succeed = self.waits_for_repair
                 && match error {
-                    // A node that is loading its Merkle hashes learns of their loss only from the error.
+                    // Do not retry reads of Merkle hashes: only the error tells the node that some are lost.
                     ReadError::Corrupt(_) => {
                         table_of(key) != Some(Table::Trees)
                             && waits.next().is_some()

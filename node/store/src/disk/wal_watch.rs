@@ -1,6 +1,6 @@
 //! Notices that another program, such as a job that cleans up `*.log`, has deleted the write-ahead log (WAL).
 //!
-//! The engine would go on writing to the deleted file, and the next start would lack those commits.
+//! The engine would keep writing to the deleted file, and the next start would lack those commits.
 #![expect(
     clippy::disallowed_types,
     reason = "adapters of the real disk may touch files"
@@ -37,7 +37,7 @@ pub(crate) struct WalWatch {
     extension: &'static str,
     /// The open file keeps the contents available after a deletion.
     newest: Option<(u64, PathBuf, File)>,
-    /// The modification time of the folder when it was last listed. It may have many thousands of files.
+    /// The folder's modification time at the last listing, to avoid listing thousands of files needlessly.
     listed_mtime: Option<SystemTime>,
 }
 

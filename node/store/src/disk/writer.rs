@@ -1,6 +1,6 @@
-//! Commits batches: numbers them, keeps the disk reserve, and writes the mark.
+//! Commits batches: numbers them, enforces the disk reserve, and writes the commit marker.
 //!
-//! The writer keeps a copy of the node's own state in memory and in a [file](meta_copy). No other replica has
+//! The writer keeps a copy of the node's metadata in memory and in a [file](meta_copy). No other replica has
 //! that state, so the copy is the only way to repair it.
 
 use std::{
@@ -30,10 +30,10 @@ use crate::{
 };
 
 /// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
-/// larger clock, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
+/// larger version vector, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
 const GROWTH_BYTES_MAX: usize = 256;
 
-/// With this many times the reserve free, every compaction has room, and the engine is not asked.
+/// If the free space is this multiple of the reserve, any compaction fits, so the headroom check is skipped.
 const AMPLE_SPACE_FACTOR: u64 = 32;
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
@@ -48,10 +48,10 @@ pub(crate) struct Writer {
     pub(crate) meta: Option<meta_copy::MetaRows>,
     /// The buckets in the saved copy, for a repair before the store can list them.
     saved_buckets: Option<Vec<BucketId>>,
-    /// Whether a repair has dropped Merkle hashes while the node runs. The node has them in memory and does
-    /// not learn of that, so it must be kept from sealing the stored ones again.
+    /// Whether a repair has dropped stored Merkle hashes since startup. The node uses its in-memory hashes
+    /// and does not notice, so the writer must stop it from marking the stored ones as valid again.
     has_lost_hashes: bool,
-    /// Every gap since the engine was opened, also the closed ones: the node learns late of their closing.
+    /// Every lost range since the engine was opened, including refilled ones, which the node may still list.
     pub(crate) earlier_gaps: BTreeSet<Gap>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(crate) written_bytes: u64,
@@ -127,11 +127,11 @@ impl Writer {
         })
     }
 
-    /// Saves the copy of the node's own state after it was loaded, or changed by a repair.
+    /// Saves the backup copy of the `Meta` table, after the table was read or repaired.
     pub(crate) fn save_meta(&mut self) -> Result<(), WriteError> {
         self.marker.meta_hash = None;
         if !self.unsynced {
-            // Neither slot of the mark may keep an earlier hash for this commit number.
+            // Write twice, so that neither of the commit marker's two slots keeps the old hash.
             self.write_marker()?;
             self.write_marker()?;
         }
@@ -146,7 +146,7 @@ impl Writer {
             .or_else(|| self.saved_buckets.clone())
     }
 
-    /// Commits the writes that record a loss. The saved copy of the node's own state stays valid, because a
+    /// Commits the writes that record a loss. The saved copy of the node's metadata stays valid, because a
     /// crash would leave the corrupt file in place. Call [`save_meta`](Self::save_meta) after the repair.
     pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.queue().check_not_failed()?;
@@ -157,13 +157,13 @@ impl Writer {
         self.write_marker()
     }
 
-    /// Takes note of the writes with which a repair has recorded a loss.
+    /// Updates the writer's in-memory state for the writes with which a repair has recorded a loss.
     pub(crate) fn on_loss_recorded(&mut self, writes: &[Write]) {
         self.has_lost_hashes |= writes.iter().any(is_merkle_seal);
         self.update_meta_copy(writes);
     }
 
-    /// Refuses writes that the disk has no room for.
+    /// Fails with `CommitError::Full` if the disk has too little free space for these writes.
     pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.queue().check_not_failed()?;
         let puts = writes.iter().filter_map(|write| match write {
@@ -184,7 +184,7 @@ impl Writer {
             let value = self.reader.adapter.view().get(&engine_key(table, key));
             Some(value.ok()??.len())
         };
-        // Bytes move between a record's head and its pieces, so only their sum counts.
+        // Bytes move between a record's head and its chunks, so only their sum counts.
         let replaces = || {
             let mut added = 0;
             let mut freed = 0;
@@ -207,7 +207,7 @@ impl Writer {
         }
     }
 
-    /// Loads the `Meta` table, except quarantined records, and the list of buckets.
+    /// Reads the `Meta` table, except quarantined records, and the list of buckets.
     pub(crate) fn read_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
         for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
@@ -296,8 +296,8 @@ impl Writer {
     }
 
     fn write_marker(&mut self) -> Result<(), WriteError> {
-        // After a power cut, such a mark would report lost writes, and the node would quarantine its records.
-        assert!(!self.unsynced, "the mark names only a durable commit");
+        // A marker ahead of the disk would report a false loss after a power cut, and cause a quarantine.
+        assert!(!self.unsynced, "the marker names only a durable commit");
         if self.marker.meta_hash.is_none()
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {

@@ -63,7 +63,7 @@ pub(super) struct FjallAdapter {
     stalls: WriteStalls,
 }
 
-/// The reads in progress, in batches by their start. Each read holds a reference to its batch.
+/// The reads in progress, grouped by when they began. Each read holds a reference to its group.
 #[derive(Default)]
 struct OpenReads {
     current: Arc<()>,
@@ -119,7 +119,7 @@ impl FjallAdapter {
         self.begin_read().keyspace().map(read)
     }
 
-    /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
+    /// Returns a predicate that becomes true once all reads now in progress have ended. Blocks no reads.
     pub(super) fn read_barrier(&self) -> impl Fn() -> bool + use<> {
         let mut reads = self.reads();
         let batch = Arc::downgrade(&mem::take(&mut reads.current));
@@ -148,8 +148,8 @@ impl FjallAdapter {
         }
     }
 
-    /// Returns whether the disk has room to journal this many bytes, and to flush the memtables. fjall cannot
-    /// go on after a failed write to its journal.
+    /// Returns whether the disk has space to journal this many bytes, and to flush the memtables. fjall
+    /// cannot recover from a failed write to its journal.
     pub(super) fn has_disk_space(&self, bytes: usize) -> bool {
         let buffered = self.handles().map_or(0, |(db, _)| db.write_buffer_size());
         !free_bytes(&self.path).is_ok_and(|free| free < 2 * bytes as u64 + buffered + MIB)
@@ -183,7 +183,7 @@ impl FjallAdapter {
     ) -> io::Result<()> {
         // Closing the database waits for running compactions. Reads continue meanwhile.
         self.close();
-        // Check the journals first: fjall would silently drop everything after damage in one. Fail
+        // Check the journals first: fjall would silently drop everything after corruption in one. Fail
         // instead, so that the next start reports the loss.
         let audit = database::audit_journals(&self.path)?;
         let last_commit = self.last_commit.load(Ordering::Relaxed);
@@ -216,7 +216,7 @@ impl FjallAdapter {
         Ok(())
     }
 
-    /// Compacts until level 0 has room for another run.
+    /// Compacts until level 0 has fewer than `L0_STOP_RUNS` runs.
     fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), WriteError> {
         while keyspace.tree.l0_run_count() >= L0_STOP_RUNS {
             self.check_background_error()?;
@@ -257,7 +257,7 @@ impl EngineAdapter for FjallAdapter {
         if !self.has_disk_space(bytes) {
             return Err(WriteError::Error(CommitError::Full));
         }
-        // Many short delays spare clients one long stop.
+        // Slow commits down gradually as level 0 grows, to avoid one long write stall.
         let excess = keyspace
             .tree
             .l0_run_count()

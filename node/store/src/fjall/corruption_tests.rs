@@ -1,4 +1,4 @@
-//! Tests that kill nodes and damage their files.
+//! Tests that kill nodes and corrupt their files.
 //!
 //! Every acknowledged value must then be read back unchanged, or be reported as unreadable, or the
 //! engine must report a loss. A value is never silently absent or outdated, and opening never
@@ -6,7 +6,7 @@
 //!
 //! A kill is a copy of the directory of a running engine. Each value carries its key, version and
 //! checksum, as real records do.
-#![expect(clippy::disallowed_types, reason = "tests that damage real files")]
+#![expect(clippy::disallowed_types, reason = "tests that corrupt real files")]
 
 use std::{
     collections::BTreeMap,
@@ -186,7 +186,7 @@ struct RecoveryReport {
     lost: usize,
 }
 
-/// Opens the damaged directory and reads everything back.
+/// Opens the corrupt directory and reads everything back.
 fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) -> RecoveryReport {
     let (engine, opened) = DiskEngine::open(dir, options()).expect(scenario);
     let mut report = RecoveryReport {
@@ -211,7 +211,7 @@ fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) ->
     let (_, again) = DiskEngine::open(dir, options()).expect(scenario);
     assert_eq!(
         again.lost_writes, opened.lost_writes,
-        "{scenario}: told at every start"
+        "{scenario}: reported at every start"
     );
     report
 }
@@ -269,7 +269,7 @@ fn journal_corruption_causes_no_silent_loss() {
         let everything = acknowledged.len();
         assert!(
             !report.quarantined || report.lost == everything,
-            "{scenario}: needlessly refused"
+            "{scenario}: needlessly quarantined"
         );
         assert!(
             report.lost_writes,

@@ -1,4 +1,4 @@
-//! Opens fjall's database with the settings of a node, and tells damage from other errors.
+//! Opens fjall's database with a node's settings, and distinguishes corruption from other errors.
 
 use std::{
     io,
@@ -54,12 +54,12 @@ pub(super) fn open(
                 .with_l0_threshold(MEMTABLES_PER_COMPACTION)
                 .with_level_ratio_policy(LEVEL_RATIOS.to_vec())
                 .with_table_target_size(options.table_bytes);
-            // fjall would keep this size for ever, so the writer replaces full memtables itself.
+            // fjall would store this limit permanently, so disable it. The writer rotates the memtables.
             KeyspaceCreateOptions::default()
                 .max_memtable_size(u64::MAX)
-                // A table keeps its format when it moves down, as those of sorted writes do.
+                // Compress all levels, because an SSTable can move down a level without being rewritten.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-                // A read that misses the cache loads one part of an index or filter, not all of it.
+                // A read that misses the cache fetches one part of an index or filter, not all of it.
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .compaction_strategy(Arc::new(compaction))
@@ -87,8 +87,8 @@ pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
     journal_audit::audit(engine, keys)
 }
 
-/// Whether the error means that files are damaged. A lack of file descriptors, permissions or disk
-/// space is no reason to give up a data directory.
+/// Whether the error means that files are corrupt. A lack of file descriptors, permissions or disk
+/// space is no reason to abandon a data directory.
 pub(super) fn is_corruption(error: &fjall::Error) -> bool {
     if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
         return is_invalid_file(error);

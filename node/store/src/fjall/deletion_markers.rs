@@ -9,9 +9,9 @@ use std::ops::{Bound, Range};
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{Table as File, UserKey};
 
-/// Returns the *horizon* of a scan: the first key in its direction up to which some file with markers has
-/// this many `entries` of the range. `None` if there is none, or if the range has under `markers_max` markers
-/// for certain.
+/// Returns the key at which a scan should stop: the nearest key at which an SSTable with deletion markers
+/// reaches `entries` entries within the range. `None` if there is no such key, or if the range certainly has
+/// fewer than `markers_max` markers.
 pub(super) fn scan_horizon(
     keyspace: &Keyspace,
     range: &Range<Vec<u8>>,
@@ -32,7 +32,7 @@ pub(super) fn scan_horizon(
     if range.is_empty() || markers < markers_max as u64 {
         return None;
     }
-    // The nearest files come first, so that their horizon spares reading the others.
+    // Check the nearest files first, because a close stopping key avoids reading the others.
     if reverse {
         files.sort_by_key(|file| std::cmp::Reverse(file.metadata.key_range.max()));
     } else {
@@ -59,7 +59,7 @@ pub(super) fn scan_horizon(
                 within.next()
             }
         };
-        // A damaged block ends the count. The scan itself stops there too, and reports it.
+        // A corrupt block ends the count. The scan itself stops there too, and reports it.
         let mut intact = std::iter::from_fn(next).map_while(Result::ok);
         if let Some(entry) = intact.nth(entries.saturating_sub(1)) {
             horizon = Some(entry.key.user_key);
@@ -133,7 +133,7 @@ mod tests {
             keyspace.insert(stored(number), "value").unwrap();
         }
         flush();
-        // Two files have markers side by side, and the second has a range alone.
+        // Write two SSTables of deletion markers: interleaved below key 3,000, and only the second above.
         let is_kept = |number: &u32| number % 1_000 == 500 || (2_000..2_300).contains(number);
         for is_first in [true, false] {
             for number in (0..KEYS).filter(|number| !is_kept(number)) {

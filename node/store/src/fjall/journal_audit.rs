@@ -1,13 +1,13 @@
 //! Checks the engine's journals for lost commits, before the engine itself reads them.
 //!
 //! The engine (fjall 3.1) replays a journal up to the first thing that it does not understand, and
-//! silently drops the rest. If the last batch is torn in certain ways, it refuses to open, or
-//! panics; and a power cut can do this to many nodes at once. So this module reads the journals
+//! silently drops the rest. If the last batch is torn in certain ways, it fails to open, or
+//! panics; and a power cut can do this to many nodes simultaneously. So this module reads the journals
 //! first. Every batch carries the number of its commit:
 //!
 //! - If a number is missing, or a batch is broken in any but the newest journal, there is a *hole*:
 //!   acknowledged commits are lost although later ones exist.
-//! - If a batch in the newest journal is broken, that journal has to be cut there. The mark then
+//! - If a batch in the newest journal is broken, that journal has to be cut there. The commit marker then
 //!   tells whether anything acknowledged was lost.
 //! - The last number in the journals is the one that the engine must report once it is open.
 //!
@@ -182,7 +182,7 @@ impl<'a> JournalReader<'a> {
                     summary.last_commit = batch.sequence.or(summary.last_commit);
                     summary.intact_bytes = self.offset;
                 }
-                // The engine allocates journals ahead, so zeros up to the end are not damage.
+                // The engine allocates journals ahead, so zeros up to the end are not corruption.
                 Err(_) if self.rest_is_zero(summary.intact_bytes)? => break,
                 Err(reason) => {
                     summary.error = Some(reason);

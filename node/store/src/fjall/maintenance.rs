@@ -1,7 +1,7 @@
-//! The engine's maintenance thread: it decides when to repair damaged SSTables, and when
+//! The engine's maintenance thread: it decides when to repair corrupt SSTables, and when
 //! to reclaim disk space.
 //!
-//! Damage comes first, because the writer may be waiting. Space is measured after writes, on a sample
+//! Corruption comes first, because the writer may be waiting. Space is measured after writes, on a sample
 //! of the tables. Nothing here needs a further write to happen, so it also works on a full disk.
 #![expect(
     clippy::disallowed_methods,
@@ -66,7 +66,7 @@ struct Maintenance<'a> {
     fjall: &'a FjallAdapter,
     writer: &'a SharedWriter,
     queue: &'a MaintenanceQueue,
-    /// When to measure reclaimable space next: at `low_disk_sample_at` on a nearly full disk, else at `next_sample_at`.
+    /// When to measure reclaimable space next if the disk is nearly full. Otherwise `next_sample_at` applies.
     low_disk_sample_at: Instant,
     next_sample_at: Instant,
     samples_left: usize,
@@ -80,7 +80,7 @@ impl Maintenance<'_> {
         let dir = self.writer.lock().directory.path().to_owned();
         let mut previous = None;
         loop {
-            // Without writes, flushes and compactions, there is nothing to catch up on before the next look.
+            // If the statistics are unchanged, the store is idle, so sleep until the next space check.
             let statistics = Some(self.fjall.statistics());
             if statistics == previous {
                 let pause = self
@@ -99,7 +99,7 @@ impl Maintenance<'_> {
             }
             drop(state);
             self.replace_deleted_wal();
-            // An error requests the repair, which has its own outcome.
+            // The result can be ignored: a failed check requests a repair, which runs next.
             let _ = self.fjall.check_background_error();
             self.queue.run_repair(&dir, |request| self.repair(request));
             if is_requested {
@@ -132,7 +132,7 @@ impl Maintenance<'_> {
     fn replace_deleted_wal(&self) {
         let is_deleted = self.fjall.wal().is_deleted();
         if is_deleted && self.fjall.has_disk_space(JOURNAL_FILE_BYTES) {
-            // An error fails the store.
+            // The result can be ignored: `reopen` marks the store as failed on an error.
             let _ = self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()));
         }
     }
@@ -220,7 +220,7 @@ impl Maintenance<'_> {
         let cheap: u64 = mostly_dead.map(|usage| usage.dead_bytes).sum();
         if cheap >= bytes_min || (dead >= bytes_min && dead >= bytes / divisor) {
             if !is_low {
-                // A larger store would have to reopen, so it waits for a calm moment.
+                // A large store must reopen to reclaim space, which pauses requests, so wait for low load.
                 let live_percent = 100 - 100 * dead / bytes;
                 if (is_busy || is_deferred)
                     && self.fjall.disk_bytes() / 100 * live_percent
@@ -233,7 +233,7 @@ impl Maintenance<'_> {
                 }
             }
             self.reclaimer().reclaim(usages, divisor * 2)?;
-            // The next sample probably has as much.
+            // Sample again soon, because other SSTables probably have as much dead space.
             self.samples_left = self.samples_left.max(SAMPLES_MIN);
             self.next_sample_at = self
                 .next_sample_at

@@ -1,4 +1,4 @@
-//! Tests of the maintenance thread with real files: it reclaims disk space, and repairs damaged SSTables.
+//! Tests of the maintenance thread with real files: it reclaims disk space, and repairs corrupt SSTables.
 
 use std::{
     fs::{self, OpenOptions},
@@ -204,7 +204,7 @@ fn sampling_reclaims_space_across_many_sstables() {
     let is_kept = |number: u64| number.is_multiple_of(3);
     let deletes: Vec<Write> = (0..MANY).filter(|at| !is_kept(*at)).map(delete).collect();
     engine.commit(&deletes, Persist::Now).unwrap();
-    // One sample that is left out would keep 4 MB.
+    // The margin is below the 4 MB that would remain if one sample of SSTables were skipped.
     let bytes_max = KEYS * VALUE_BYTES as u64 + 3_000_000;
     wait_until("the files shrink", || sstable_dir_bytes(&table) < bytes_max);
     let engine = reopened(&dir, engine);
@@ -332,7 +332,7 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
 fn commits_continue_after_compaction_hits_corrupt_block() {
     let (dir, mut engine, table) = populated_engine(options());
     corrupt(&table, &value(300, 1)[..32]);
-    // No read touches the damaged block. Write more SSTables, until a compaction runs into it.
+    // No read touches the corrupt block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
         engine
             .commit(&versioned_puts(0..1, version), Persist::Now)

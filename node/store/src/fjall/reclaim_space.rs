@@ -1,17 +1,17 @@
-//! Gives back the space of values that were replaced or deleted.
+//! Reclaims the disk space of overwritten and deleted values.
 //!
 //! fjall compacts only when its levels grow, so a tombstone of a few bytes can keep megabytes on disk
 //! for ever. This module measures the dead values in the tables, and removes them in one of two ways:
 //!
-//! - A small store is compacted as a whole, if the disk has room for its live data.
-//! - Otherwise each table with dead values is replaced by a draft without them. That needs room for
-//!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
-//!   compacts them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
+//! - A small store is compacted as a whole, if the disk has space for its live data.
+//! - Otherwise each SSTable with dead values is replaced by a copy without them. That needs space for one
+//!   SSTable only. The database is reopened for each batch of copies. Tombstones stay until fjall compacts
+//!   them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
 //!
 //! Not decided here: when that happens (`maintenance`).
 #![expect(
     clippy::disallowed_methods,
-    reason = "a flush that fails is noticed by its time"
+    reason = "a failed flush is detected by a timeout"
 )]
 
 use std::{
@@ -89,7 +89,7 @@ impl SpaceReclaimer<'_> {
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         let live = self.keyspace()?.disk_space().saturating_sub(dead);
         let options = self.fjall.options;
-        // Leave a wide margin: writes go on during the compaction, and other nodes may use the same disk.
+        // Leave a wide margin: writes continue during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
         if fits && live <= options.whole_compaction_bytes_max {
             return self.compact_whole(options.table_bytes);
@@ -201,7 +201,7 @@ impl SpaceReclaimer<'_> {
         let (db, _) = self.fjall.handles()?;
         let oldest = db.visible_seqno();
         let have_ended = self.fjall.read_barrier();
-        // Commits and new reads go on meanwhile, because a read may hang.
+        // Release the writer while waiting, so that a hung read does not block commits.
         drop(writer);
         for _ in 0..READ_WAIT_MS {
             if have_ended() {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{directory::DataDirectory, disk::block_loss, options::DiskOptions};
 
-/// Like [`database::open`], but repairs the indexes and filters that prevent it.
+/// Like [`database::open`], but rebuilds any corrupt indexes and filters that prevent opening.
 pub(super) fn open(
     directory: &DataDirectory,
     options: DiskOptions,

@@ -1,7 +1,7 @@
 //! Replaces a corrupt SSTable by a copy of everything in it that is readable.
 //!
-//! One commit records the [loss] before the copy is installed. After a crash in between, the corrupt block is
-//! found and repaired again.
+//! One commit records the [loss](block_loss) before the copy is installed. After a crash in between, the
+//! corrupt block is found and repaired again.
 
 use std::{
     collections::BTreeMap,
@@ -116,7 +116,7 @@ fn verify_table(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     get(suspect)
 }
 
-/// Returns whether the error means that bytes of a file are lost for good.
+/// Returns whether the error means that part of a file is permanently lost.
 pub(super) fn is_data_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
     let lsm_tree::Error::Io(error) = error else {
         return true;
@@ -179,7 +179,7 @@ fn readable_entries(
         })
 }
 
-/// fjall's iterator continues after a corrupt data block, but repeats the error of a corrupt index for ever.
+/// Bounds an iteration. fjall skips a corrupt data block, but repeats a corrupt index's error indefinitely.
 fn iterator_steps_max(file: &File) -> usize {
     usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
 }
@@ -193,7 +193,7 @@ impl CorruptTable {
             readable_entries(file, self.bad_sectors.is_some(), &mut lost)
                 .try_for_each(|entry| entry.map(drop))?;
         }
-        // A cached block was readable in the first pass, and is in the copy. So more may fail now.
+        // Additional failures are harmless: those blocks were cached in the first pass, and are in the copy.
         let still_fails = |old: &KeyRange| {
             lost.iter()
                 .any(|new| new.start <= old.start && old.end <= new.end)

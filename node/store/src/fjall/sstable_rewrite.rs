@@ -1,6 +1,6 @@
 //! Writes a *draft*, a copy of one SSTable without some of its entries, and puts it in the SSTable's place.
 //!
-//! fjall can only compact tables that it chooses itself, or all of them, and no damaged ones. A draft
+//! fjall can only compact tables that it chooses itself, or all of them, and no corrupt ones. A draft
 //! has the id of its table and no keys outside of its range, so it fits the same place in the tree.
 //! Renaming it while the database is closed is atomic. After a crash, either file is there.
 #![expect(

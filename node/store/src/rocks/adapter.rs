@@ -118,7 +118,7 @@ impl RocksAdapter {
     }
 
     /// Opens the database for writing, which clears a background error. If that fails, opens it read-only.
-    /// The caller must keep commits out.
+    /// The caller must prevent concurrent commits.
     pub(super) fn reopen(&self) -> Result<(), ReadError> {
         self.queue
             .check_running()
@@ -137,7 +137,7 @@ impl RocksAdapter {
             // The first error is the more informative one.
             let _ = self.reopen_read_only();
         }
-        // This begins to follow the new WAL.
+        // Start to watch the new WAL for deletion.
         self.replace_deleted_wal();
         opened
     }
@@ -156,7 +156,7 @@ impl RocksAdapter {
         if !wal.is_deleted() {
             return;
         }
-        // An empty memtable would not be flushed.
+        // Write a no-op first, because RocksDB does not flush an empty memtable.
         let flush = |db: Arc<DB>| {
             db.merge(COMMIT_COUNT_KEY, [0; 8])
                 .and_then(|()| db.flush())
@@ -211,7 +211,7 @@ impl RocksAdapter {
         }
     }
 
-    /// Fails the store for good, unless the disk is merely full or a repair can help.
+    /// Classifies a write error. The store fails permanently, unless the disk is full or a repair can help.
     pub(super) fn on_write_error(&self, operation: &str, error: &str) -> WriteError {
         match ErrorClass::of(error) {
             ErrorClass::NoSpace => WriteError::Error(CommitError::Full),
@@ -266,7 +266,7 @@ impl EngineAdapter for RocksAdapter {
     }
 
     fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {
-        // The step is one, except in the commit that records a loss.
+        // The commit number rises by one, except that a commit recording a loss skips the lost numbers.
         let step = batch.sequence.wrapping_sub(self.sequence());
         let sizes = batch
             .changes

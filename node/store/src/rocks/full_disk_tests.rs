@@ -64,7 +64,7 @@ fn deletes_free_space_on_full_disk() {
             rejections = 0;
         }
         rejections += 1;
-        // A slow compaction causes early refusals, and may have ended since the last of them.
+        // A slow compaction causes early rejections, and may have ended since the last of them.
         count > 1_500
             && rejections > 10
             && engine.reader().statistics().pending_compaction_bytes == 0
@@ -103,7 +103,7 @@ fn commits_resume_after_enospc_in_wal_flush_or_compaction() {
             }
             fs::write(&ballast, vec![0; DISK_BYTES]).unwrap_err();
             if victim == "flush" {
-                // Room for the header of the next WAL.
+                // Leave enough space for the header of the next WAL.
                 let length = usize::try_from(ballast.metadata().unwrap().len()).unwrap();
                 fs::write(&ballast, vec![0; length - 8_192]).ok();
             }

@@ -12,11 +12,11 @@ use rocksdb::DB;
 
 use crate::disk::{adapter::CommitBatch, key_layout::store_key};
 
-/// A larger value is not a tombstone. Such values make levels grow.
+/// Values above this size are not sampled: they are not tombstones, and trigger compactions by themselves.
 const TOMBSTONE_BYTES_MAX: usize = 512;
-/// So many changes after each look are measured exactly, because a few deletes may free large values.
+/// This many changes after each garbage check are all measured, because a few deletes may free large values.
 const EXACT_CHANGES: u64 = 512;
-/// Of further changes, one in so many is measured.
+/// Beyond `EXACT_CHANGES`, one change in this many is measured.
 const SAMPLE_STEP: u64 = 64;
 
 /// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
@@ -27,15 +27,15 @@ const ESTIMATE_FILE: &str = "GARBAGE";
 pub(super) struct GarbageEstimate {
     /// By the key prefix of a table or bucket.
     pub(super) by_prefix: BTreeMap<Vec<u8>, GarbageSpan>,
-    /// The deletes and tiny values since the last look.
+    /// The number of deletes and tombstone-sized writes since the last garbage check.
     pub(super) changes: u64,
-    /// The bytes of all batches since the last look.
+    /// The bytes written since the last garbage check.
     pub(super) written_bytes: u64,
     random: Pcg64Mcg,
 }
 
-/// The keys from `first` to `last`, with the uncompressed bytes of their garbage. Dropping a bucket
-/// deletes keys in order, and the span spares compacting those that it has not reached.
+/// A key range, and the uncompressed bytes of garbage in it. Dropping a bucket deletes keys in order, so
+/// tracking the range avoids compacting keys that have not been deleted yet.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct GarbageSpan {
     pub(super) first: Vec<u8>,

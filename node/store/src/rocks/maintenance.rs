@@ -18,9 +18,9 @@ use crate::{
 
 /// How often the thread looks for background errors. A commit notices them by itself.
 const TICK: Duration = Duration::from_secs(1);
-/// The ticks between two looks at the garbage.
+/// The number of ticks between two checks for reclaimable space.
 const GARBAGE_CHECK_TICKS: u64 = 5;
-/// RocksDB checks every five seconds whether a full disk has room again. It gets twice that time.
+/// Ticks to wait for RocksDB to resume after a full disk, before reopening it. It checks every five seconds.
 const RESUME_TICKS: u64 = 10;
 /// A compaction proceeds in slices of at least this many SSTables, and reports its progress in between.
 const SLICE_TABLES: usize = 64;
@@ -62,7 +62,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
             stuck_ticks = 0;
             let _no_commits = writer.lock();
             match rocks.reopen() {
-                Ok(()) => tracing::info!("reopened the store, because the disk has room again"),
+                Ok(()) => tracing::info!("reopened the store, because the disk has space again"),
                 Err(error) => drop(rocks.on_write_error("reopening", &error.to_string())),
             }
         } else if let Some(fulfilled) = request_seq {
@@ -113,7 +113,7 @@ fn choose_span(rocks: &RocksAdapter) -> Option<GarbageSpan> {
     let mut candidates = garbage.spans();
     drop(garbage);
     candidates.sort_by_key(|span| std::cmp::Reverse(span.dead_bytes));
-    // Many small buckets may be worth it only together.
+    // Also consider the whole store: many small buckets may be worth compacting only together.
     candidates.push(GarbageSpan::everything(
         candidates.iter().map(|span| span.dead_bytes).sum(),
     ));
@@ -129,7 +129,7 @@ fn choose_span(rocks: &RocksAdapter) -> Option<GarbageSpan> {
         .find(|span| span.dead_bytes >= bytes_min && span.dead_bytes >= cost(span) / divisor)
 }
 
-/// Compacts a span. Its garbage is forgotten unless that fails.
+/// Compacts a key range and, on success, removes it from the garbage estimate.
 fn reclaim(rocks: &RocksAdapter, mut span: GarbageSpan) -> Result<(), Box<dyn Error>> {
     let overlaps =
         |_: &Vec<u8>, other: &mut GarbageSpan| span.first <= other.last && other.first <= span.last;
@@ -175,7 +175,7 @@ fn compact(rocks: &RocksAdapter, span: GarbageSpan) -> Result<(), Box<dyn Error>
         }
         rocks.check_background_error()?;
         if rocks.int_property("background-errors") > errors {
-            return Err("the disk has no room for a compaction".into());
+            return Err("the disk has no space for a compaction".into());
         }
     }
     Ok(())

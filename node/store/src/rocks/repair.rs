@@ -4,7 +4,7 @@
 //! 2. A *draft* of the database is made from hard links, without the corrupt files.
 //! 3. The two are compared over the key ranges of those files, and the differences are written to the draft.
 //!    This restores the files' readable values and deletions.
-//! 4. The [loss] of the unreadable ranges is recorded in the draft.
+//! 4. The [loss](block_loss) of the unreadable ranges is recorded in the draft.
 //! 5. The draft replaces the database, atomically.
 //!
 //! A crash or a full disk before the last step leaves the database unchanged. A repair writes about as much
@@ -35,10 +35,10 @@ use crate::{
     options::MIB,
 };
 
-/// The draft is written in batches of this size.
+/// The repaired copy of the database is written in batches of this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// A repair withdraws at most this many SSTables' worth of older rows. A file in level 0 that is entirely
-/// unreadable casts doubt on nearly all rows, and the node is then better rebuilt.
+/// A repair invalidates at most this many SSTables' worth of older rows. An entirely unreadable file in level
+/// 0 may have superseded nearly any row, and it is then better to rebuild the node.
 const INVALIDATED_TABLES_MAX: u64 = 32;
 /// A long repair logs its progress after every so many rows.
 const PROGRESS_ROWS: u64 = 5_000_000;
@@ -79,7 +79,7 @@ pub(super) fn repair(
     // A draft that is left over only wastes space until the next repair or start.
     let _ = writer.directory.remove_drafts();
     if outcome.is_err() {
-        // Deletes may free the space that the next attempt needs. That attempt also meets any error again.
+        // Reopen so that deletes can free space for the next attempt, which will report any error here.
         let _ = rocks.reopen();
     }
     outcome.map(|()| repair.has_installed)
@@ -89,7 +89,7 @@ struct Repair<'a> {
     rocks: &'a RocksAdapter,
     /// The SSTables to remove.
     corrupt_files: Vec<LiveFile>,
-    /// The errors with which some of them fail to open, and which do not name the file.
+    /// The errors from opening corrupt SSTables whose messages do not name the file.
     errors_without_file: Vec<String>,
     bad_sectors: Vec<BadSectors>,
     has_installed: bool,
@@ -185,7 +185,7 @@ impl Repair<'_> {
         let scratch = Database::open(&writer.directory.drafts_path(), self.rocks.options)?;
         let count_before = self.corrupt_files.len();
         for file in self.rocks.database().tables()? {
-            // Only an ingestion opens a single file. It rejects an intact one too, but with another error.
+            // Ingestion is the only API that opens a single file. Intact files fail with a different error.
             let opened = scratch
                 .db()?
                 .ingest_external_file(vec![self.rocks.engine_dir.join(&file.name)]);
@@ -259,7 +259,7 @@ impl Repair<'_> {
             batch: WriteBatch::new(),
             invalidated_bytes: 0,
         };
-        // An iterator sees no later writes, so none of these meets the rows that move to the quarantine.
+        // Create all iterators before writing, so that they do not see the rows added to the quarantine.
         let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
         let ranges: Vec<_> = self.key_ranges().into_iter().map(with_rows).collect();
         let mut blocks = Vec::new();
@@ -355,7 +355,7 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Decides about a row that another file has in the key range of a corrupt block. A lookup avoids the
+    /// Keeps or invalidates another file's row in the key range of a corrupt block. A lookup avoids the
     /// block if the row is newer, or if the Bloom filter shows that the block lacks the key.
     fn keep_if_current(
         &self,
@@ -416,11 +416,11 @@ impl Repair<'_> {
         }
         self.rocks.close_database();
         let replaced = writer.directory.replace_engine_by_draft();
-        // It is unknown which database is in place now, so only a restart can go on.
+        // After an error it is unknown which database is in place, so the store fails until it is restarted.
         replaced.map_err(|error| self.rocks.queue.fail("a repair", &error))?;
         self.bad_sectors.clear();
         self.has_installed = true;
-        // Reads must know of the gaps before they can find a key absent.
+        // Publish the lost ranges before reopening, or a read could report a lost key as absent.
         writer.on_loss_recorded(changes);
         writer.save_meta()?;
         for (saved, path) in saved {

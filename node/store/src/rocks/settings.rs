@@ -38,12 +38,12 @@ fn db_options_with(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::
     options.create_if_missing(true);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_max_open_files(i32::try_from(store.open_files_max).unwrap_or(i32::MAX));
-    // The limit is rounded up for each shard.
+    // Use few shards, because the limit on open files is rounded up for each shard.
     options.set_table_cache_num_shard_bits(2);
     // A start reads the MANIFEST and the WAL, but not every SSTable.
     options.set_max_manifest_file_size(to_usize(16 * MIB));
     options.set_skip_stats_update_on_db_open(true);
-    // A scan must not be the one to delete obsolete files.
+    // Delete obsolete files in the background, so that scans do not block on it.
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_stats_dump_period_sec(0);
     // RocksDB's own log file would fail on a full disk.
@@ -80,7 +80,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     let memtables = 3 * store.memtable_bytes_max.max(MIB);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(to_usize(store.cache_bytes + memtables));
-    // Few shards, so that each has room for the largest values.
+    // Use few shards, so that the largest values fit into each.
     cache.set_num_shard_bits(3);
     let cache = Cache::new_lru_cache_opts(&cache);
     let manager = WriteBufferManager::new_write_buffer_manager_with_cache(
@@ -91,7 +91,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     options.set_write_buffer_manager(&manager);
     options.set_write_buffer_size(to_usize(memtable_bytes(store)));
     options.set_max_write_buffer_number(3);
-    // Every write of a new key begins with a read that misses.
+    // Use a memtable Bloom filter, because every write of a new key begins with a read that misses.
     options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_memtable_whole_key_filtering(true);
 
@@ -107,7 +107,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     options.set_block_based_table_factory(&tables);
 }
 
-/// The disk reserve is a multiple of the table size, and must have room for flushes.
+/// Returns the memtable size, capped so that a flush fits into the disk reserve, which scales with SSTables.
 pub(super) fn memtable_bytes(store: DiskOptions) -> u64 {
     store.memtable_bytes_max.min(2 * store.table_bytes)
 }

@@ -57,7 +57,7 @@ fn adapter(engine: &DiskEngine) -> Arc<RocksAdapter> {
     adapter.downcast().unwrap()
 }
 
-/// Each bucket has 10,000 numbers.
+/// Returns the store key for a number. Each run of 10,000 numbers is in its own bucket.
 fn key(number: u64) -> Bytes {
     RecordKey::new(number, BucketId(number / 10_000), "key".into()).store_key()
 }
@@ -201,8 +201,7 @@ pub(crate) fn block_offset(table: &[u8], block: BlockKind) -> usize {
         .rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
 }
 
-/// Checks a [`populated_dir`] store after corruption, and that it works again once the node has dealt with the
-/// loss.
+/// Checks a [`populated_dir`] store after corruption, and that it works again once the loss is cleared.
 fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
     let (engine, opened) = DiskEngine::open(dir.path(), options()).expect(scenario);
     for number in 0..KEYS {
@@ -416,7 +415,7 @@ fn last_level_repair_keeps_other_sstables() {
     put(&mut engine, 0..2_000);
     assert_eq!(compact(&engine), None);
     drop(engine);
-    // Open it once, so that no obsolete file is left. The MANIFEST then gets the torn end of a crash.
+    // Open once to remove obsolete files. Then append a torn record to the MANIFEST, as a crash would.
     drop(start(&dir));
     edit(&files(&dir, "MANIFEST").pop().unwrap(), |bytes| {
         bytes.extend([1, 2, 3, 4, 90, 0, 1, 6]);

@@ -66,7 +66,7 @@ fn end_of_block(view: &dyn EngineView, range: &KeyRange, error: &ReadError) -> V
     let bytes: [u8; 256] = array::from_fn(|byte| byte.to_le_bytes()[0]);
     let mut end = range.end.clone();
     let mut prefix = Vec::new();
-    // If the block reaches the end of the range, there may be no last key in it.
+    // Stop after 16 bytes of 0xff: if the block extends to the end of the range, the search would never end.
     while prefix.len() <= range.start.len() || !prefix.ends_with(&[u8::MAX; 16]) {
         let extended = |byte: &u8| [&prefix[..], &[*byte]].concat();
         let (inside, beyond) =

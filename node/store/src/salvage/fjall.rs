@@ -149,7 +149,7 @@ impl SalvageSource for BufferedEntries {
     }
 }
 
-/// Loads the intact batches of a journal, and returns the number of the others.
+/// Adds a journal's intact batches to `buffered`, and returns the number of corrupt batches skipped.
 fn read_journal(mut journal: &[u8], buffered: &mut BufferedEntries) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut skipped = 0;

@@ -1,4 +1,4 @@
-//! What a salvage needs of each engine's files.
+//! The engine-independent interface through which a salvage reads files.
 
 use std::{
     collections::BTreeMap,

@@ -6,7 +6,7 @@ use quorate_harness::{DevCluster, on_each_engine};
 
 const KEYS: usize = 40;
 
-/// Returns a value that hardly compresses, and that is large enough to be stored in pieces.
+/// Returns a poorly compressible value that is large enough to be stored in chunks.
 fn value(key: usize) -> String {
     let part = |number: usize| blake3::hash(format!("{key} {number}").as_bytes()).to_string();
     (0..300).map(part).collect()
@@ -106,7 +106,7 @@ fn strong_and_query_errors_in_lost_range_suggest_accept_loss() {
         dev.ok(&words(line));
     }
     dev.node("stop", 1);
-    // Without its footer, no part of the file can be read.
+    // Corrupt the SSTable's footer, which makes the whole file unreadable.
     let (bytes, path) = sstables(&dev, 1).pop().unwrap();
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"corrupt", bytes - 7).unwrap();

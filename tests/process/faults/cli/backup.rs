@@ -9,8 +9,8 @@ use quorate_harness::{
 };
 use serde_json::json;
 
-/// Damages the middle of a file. Thirty bytes are more than the framing between two blocks, so the
-/// damage always hits data.
+/// Corrupts 30 bytes in the middle of a file. This exceeds the framing between two blocks, so some data is
+/// always affected.
 fn corrupt_file(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
@@ -240,7 +240,7 @@ fn corrupt_backup_reports_lost_keys_and_restores_intact_ones() {
     assert_eq!(most.len(), 1_000 - corrupt);
     assert!(most.iter().all(|line| expected.binary_search(line).is_ok()));
 
-    // If the list of keys is damaged too, `verify` still reports how many keys are lost.
+    // If the key list is also corrupt, `verify` still reports how many keys are lost.
     corrupt_file(&file("default.1.keys.gz"));
     let verified = dev.run(&["backup", "verify", "b"]);
     assert_eq!(verified.exit, 1);
@@ -299,7 +299,7 @@ fn interrupted_backup_resumes() {
             folder.join("default.1.keys.gz").exists()
         });
         signal(first.id(), "STOP");
-        // A second backup to the same directory is refused, because it would write the same files.
+        // A second backup to the same directory is rejected, because it would write the same files.
         dev.fails(2, "invalid_argument", &["backup", "b"]);
         first.kill().unwrap();
         first.wait().unwrap();
@@ -340,7 +340,7 @@ fn interrupted_backup_resumes() {
 #[test]
 fn restore_handles_siblings_over_8_mib() {
     let dev = DevCluster::start();
-    // Each request moves all siblings, which takes a busy machine longer than the default timeout.
+    // Each request transfers all siblings, which can exceed the default timeout on a busy machine.
     let long_timeout = "--timeout=60s";
     dev.ok(&["bucket", "create", "wide", "--siblings-max=113"]);
     for byte in b'a'..=b'i' {
@@ -361,7 +361,7 @@ fn restore_handles_siblings_over_8_mib() {
 #[test]
 fn import_accepts_leading_binary_key_and_very_long_line() {
     let dev = DevCluster::start();
-    // JSON writes each of these zeros as six bytes.
+    // JSON escapes each NUL character as six bytes.
     let zeros = json!({ "value": "\0".repeat(768 << 10) });
     let lines = [
         r#"{"key_base64":"/w==","siblings":[{"value":"v"}]}"#.to_owned(),
@@ -417,7 +417,7 @@ fn fencing_tokens_increase_across_restore() {
     }
 }
 
-/// Merges can make a document larger than any write.
+/// Merging concurrent writes can make a document exceed the size limit of a single write.
 #[test]
 fn oversized_document_can_be_imported_and_restored() {
     let dev = &DevCluster::start();

@@ -1,5 +1,5 @@
-//! Properties of backup and restore on random data in every mode: whatever the cluster holds comes back,
-//! even if the commands are killed and repeated, or run twice at once.
+//! Backs up and restores random data in every bucket mode. All data must be restored, even if the commands
+//! are killed and rerun, or run concurrently.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use serde_json::{Map, Value, json};
 
-/// Each mode has a bucket of its name.
+/// The bucket modes. The tests create one bucket per mode, named after it.
 const MODES: [&str; 5] = ["counter", "document", "lww", "siblings", "strong"];
 
 fn create_buckets(dev: &DevCluster) {
@@ -32,7 +32,7 @@ fn import(dev: &DevCluster, bucket: &str, lines: impl IntoIterator<Item = Value>
     dev.ok(&["import", bucket, "lines"]);
 }
 
-/// Returns an object whose few names often collide with those of others, as leaves and as objects.
+/// Returns a random JSON object. Objects share four field names, so concurrent writes often conflict.
 fn random_object(rng: &mut Pcg64Mcg, depth: u8) -> Map<String, Value> {
     let fields = ["a", "~/", "\u{1}", ""].map(|name| {
         let value = match rng.random_range(0..5) {
@@ -46,7 +46,7 @@ fn random_object(rng: &mut Pcg64Mcg, depth: u8) -> Map<String, Value> {
     fields.into_iter().collect()
 }
 
-/// Writes a random value through a node, without having read the key. The limits may reject it.
+/// Writes a random value without reading the key first. A rejection by the bucket's limits is ignored.
 fn write_randomly(web: &HttpClient, rng: &mut Pcg64Mcg, mode: &str, key: u32) {
     let quorum = if mode == "strong" { "" } else { "&w=1" };
     let path = format!("/kv/{mode}/%FF{key}?timeout=30s{quorum}");
@@ -55,7 +55,7 @@ fn write_randomly(web: &HttpClient, rng: &mut Pcg64Mcg, mode: &str, key: u32) {
     if key == 0 {
         document.extend((0..900).map(|_| (rng.random::<u32>().to_string(), json!(0))));
     } else if key == 1 {
-        // The conflicts of these fields exceed the limit of a response.
+        // These fields produce more conflicts than fit in one response.
         let value = rng.random::<u32>();
         let fields = (0..400).map(|field| (field.to_string(), value));
         document.insert("\u{1}".repeat(1_000), fields.collect());
@@ -89,7 +89,7 @@ fn randomly_merged_data_survives_backup_and_restore() {
     }
     dev.ok(&words("bucket set counter --ttl 1h"));
     dev.ok(&words("bucket set document --r 1"));
-    // A node needs cluster time before it can accept these writes alone.
+    // n3 must compare its clock with its peers before the partition, or it would reject these writes.
     write_randomly(&HttpClient::new(&dev, 3), rng, "lww", 0);
     dev.ok(&words("dev cut n3"));
     for (node, modes) in [(1, &MODES[..]), (3, &MODES[..4])] {
@@ -136,7 +136,7 @@ fn keys_over_bucket_limits_survive_backup_and_restore() {
         "siblings",
         [json!({"key": "many", "siblings": siblings})],
     );
-    // Each conflict repeats the long name, which makes a line of 2 MB.
+    // Each conflict's path repeats the long field name, so the exported line exceeds 2 MB.
     let name = "\u{1}".repeat(64);
     let fields: Map<_, _> = (0..5_000).map(|n| (n.to_string(), json!(1))).collect();
     let conflicts: Map<_, _> = fields
@@ -161,7 +161,7 @@ fn keys_over_bucket_limits_survive_backup_and_restore() {
     assert!(export_all(&dev) == expected);
 }
 
-/// Gives this share of the keys in each bucket new values.
+/// Overwrites a random fraction `share` of the keys in each bucket.
 fn overwrite_keys(dev: &DevCluster, rng: &mut Pcg64Mcg, share: f64) {
     for mode in MODES {
         let lines = (0..100).filter_map(|key| {
@@ -210,7 +210,7 @@ fn killed_or_concurrent_backups_and_restores_stay_correct() {
         kill_within(&backup, time, rng);
         overwrite_keys(&dev, rng, 0.3);
         let after = export_all(&dev).concat();
-        // One of the two finds the directory locked or the backup finished.
+        // Of two concurrent backups, one fails because the directory is locked or the backup is complete.
         for mut child in [spawn(&backup), spawn(&backup)] {
             assert!(matches!(child.wait().unwrap().code(), Some(0 | 2)));
         }

@@ -19,7 +19,7 @@ fn tsv_lines(keys: usize) -> String {
     text
 }
 
-/// Checks that the bucket has exactly these lines, and so no siblings.
+/// Checks that the bucket's TSV export has exactly these lines, which also rules out siblings.
 fn assert_exports(dev: &DevCluster, bucket: &str, lines: &str) {
     let exported = dev
         .text_command(&["export", bucket, "--format", "tsv"])
@@ -41,7 +41,7 @@ fn assert_exports(dev: &DevCluster, bucket: &str, lines: &str) {
 /// Starts an import into `default`, and waits until it has written its first line.
 fn start_import(dev: &DevCluster, args: &[&str]) -> Child {
     let child = dev.command(args).stdout(Stdio::piped()).spawn().unwrap();
-    wait_until("the load has begun", || {
+    wait_until("the import has begun", || {
         let bucket = dev.ok(&words("bucket show default")).json;
         let generation = bucket["loads"]["open"]["contents"].as_str();
         dev.run(&["get", generation.unwrap_or("default"), "0"]).exit == 0
@@ -85,7 +85,7 @@ fn killed_restore_rechecks_every_key() {
         });
         restore.kill().unwrap();
         restore.wait().unwrap();
-        // The exit status cannot tell, because a restore removes its checkpoint before it exits.
+        // Count keys instead of checking the exit status: a restore deletes its checkpoint before it exits.
         let is_partial = export(&dev, "copy").len() < 8 * KEYS;
         if !is_partial {
             dev.ok(&words("bucket drop copy --yes"));
@@ -102,7 +102,7 @@ fn killed_restore_rechecks_every_key() {
     dev.fails(6, "conflict", &words("restore saved --as copy"));
 }
 
-/// Kills the only node, and runs `act` while its disk is full. Then kills it again, and gives it room.
+/// Kills the only node, restarts it with a full disk and runs `act`. Then restarts it with free space.
 fn with_full_disk(dev: &DevCluster, act: impl FnOnce()) {
     dev.node("kill", 1);
     let config = dev.path("node1/node.toml");
@@ -168,7 +168,7 @@ fn full_disk_frees_cancelled_bulk_load_and_cancels_failed_one() {
                 .unwrap()
                 .contains("removed records of dropped buckets")
         });
-        // Each refused line waits for its timeout, so this file is short.
+        // Keep the file short, because each rejected line is retried until its timeout.
         fs::write(dev.dir.path().join("in"), tsv_lines(3)).unwrap();
         let failed = dev.run(&words("import default in --format tsv --swap --timeout 3s"));
         assert_eq!(failed.json["swapped"], false, "{}", failed.json);

@@ -17,7 +17,7 @@ use quorate_harness::{
 
 const KEYS: usize = 100;
 
-/// Writes 2 MB that hardly compress, and waits until all replicas have them.
+/// Writes 2 MB of poorly compressible values, and waits until all replicas have them.
 fn fill(dev: &DevCluster, bucket: &str) {
     let mut lines = String::new();
     for key in 0..KEYS {
@@ -45,7 +45,7 @@ fn sstable_bytes(dev: &DevCluster, number: u16) -> u64 {
     sstables(dev, number).iter().map(|(bytes, _)| bytes).sum()
 }
 
-/// Damages a block of a node's largest table while the node is stopped.
+/// Stops a node, corrupts a block of its largest table file, and restarts the node.
 fn corrupt_block(dev: &DevCluster, number: u16) {
     dev.node("stop", number);
     let (bytes, path) = sstables(dev, number).pop().unwrap();
@@ -55,7 +55,7 @@ fn corrupt_block(dev: &DevCluster, number: u16) {
 }
 
 fn wait_until_intact(dev: &DevCluster) {
-    wait_until("all copies are whole", || {
+    wait_until("all copies are intact", || {
         dev.run(&["scrub", "--wait"]).result()?;
         let verified = dev.run(&["verify"]).result()?;
         (verified["records"] == 3 * KEYS)
@@ -105,7 +105,7 @@ fn corrupt_blocks_are_refetched_once_other_replicas_are_up(engine: &str) {
         corrupt_block(&dev, number);
     }
     dev.ok(&["scrub"]);
-    wait_until("both tell of the loss", || {
+    wait_until("both nodes report a gap", || {
         gap_count(&dev, 1) > 0 && gap_count(&dev, 2) > 0
     });
     wait_until("the log names the missing replica", || {
@@ -130,7 +130,7 @@ fn corrupt_blocks_are_refetched_once_other_replicas_are_up(engine: &str) {
     ]);
 
     dev.node("start", 3);
-    wait_until("all copies are whole", || {
+    wait_until("all copies are intact", || {
         dev.ok(&["scrub", "--wait"]);
         let verified = dev.run(&["verify"]);
         verified.exit == 0 && verified.json["records"] == 3 * (KEYS + 1)
@@ -146,7 +146,7 @@ fn full_disk_rejects_puts_but_accepts_deletes(engine: &str) {
     dev.node("stop", 1);
     dev.set_config(1, "disk_free_min", Some("1000PiB"));
     dev.node("start", 1);
-    wait_until("a put is refused for lack of space", || {
+    wait_until("a put is rejected for lack of space", || {
         dev.run(&["put", "locks", "k", "v"]).json["error"]["limit"] == "disk_full"
     });
     dev.ok(&["delete", "locks", "k", "--blind"]);
@@ -215,19 +215,19 @@ fn full_file_system_accepts_deletes_and_recovers_without_restart(engine: &str) {
         .arg(quorate());
     assert!(start.status().unwrap().success());
 
-    // Only the node's namespace has the mount.
+    // The tmpfs is mounted only in the node's namespace, so access it through /proc.
     let path = format!("/proc/{}/cwd/small/ballast", dev.pid(1).unwrap());
     let mut ballast = fs::File::create(path).unwrap();
     io::copy(&mut io::repeat(1).take(200 << 20), &mut ballast).unwrap();
-    wait_until("a put is refused for lack of space", || {
+    wait_until("a put is rejected for lack of space", || {
         dev.run(&words("put default new v")).json["error"]["limit"] == "disk_full"
     });
     dev.ok(&words("delete default deleted"));
-    // fjall stops at a write that really fails.
+    // Fill the disk completely only for RocksDB, because fjall stops after a failed write.
     if engine == "rocksdb" {
         io::copy(&mut io::repeat(1), &mut ballast).unwrap_err();
-        // The last page of the log has room for a few more records.
-        wait_until("even a delete is refused", || {
+        // Repeat the delete, because a few more records fit in the last page of the write-ahead log.
+        wait_until("even a delete is rejected", || {
             dev.run(&words("delete default other --blind")).exit != 0
         });
         assert_eq!(dev.ok(&words("get default kept")).values(), ["v"]);

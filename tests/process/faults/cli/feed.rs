@@ -113,7 +113,7 @@ fn incremental_backup_uses_feed_instead_of_listing() {
     let before = listings();
     dev.ok(&words("backup since --since full"));
     assert!(0 < before && listings() == before);
-    // A cursor that is void makes the next backup list the bucket again.
+    // Disabling the feed invalidates the saved cursor, so the next backup must list the whole bucket.
     for line in [
         "bucket set default --feed 0s",
         "delete default 9",
@@ -153,7 +153,7 @@ fn lock_serializes_commands_and_stops_holder_on_lease_loss() {
         .status();
     assert!(left_behind.unwrap().success() && dev.dir.path().join("late").exists());
 
-    // The output ends only when the shell's child has ended too.
+    // `sleep` inherits stdout, so waiting for the output below also checks that it was killed.
     let holder = under_lock("sleep 600; true")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -1,4 +1,4 @@
-//! `import --swap`, and the commands for a bucket's loads and kept contents.
+//! `import --swap`, and the commands that manage bulk loads and retained bucket generations.
 
 use std::{fs, process::Stdio};
 
@@ -54,7 +54,7 @@ async fn indexes_and_feeds_follow_swap_and_rollback() {
 
     dev.ok(&swap_args("tuesday"));
     let rest = bucket.find("by-day").after(&rest).page().await.unwrap();
-    assert_eq!(rest.items.len(), 4, "a query ends in the old contents");
+    assert_eq!(rest.items.len(), 4, "a query stays in its generation");
     assert_eq!([indexed().await, key_count(&dev, "default")], [3, 3]);
     session.put("k0", "{}").send().await.unwrap_err();
     session.put("k0", "{}").send().await.unwrap();
@@ -119,8 +119,8 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
         .spawn()
         .unwrap();
     let _open_stdin = piped.stdin.take();
-    wait_until("the load is open", || bulk_loads(&dev)["open"].is_object());
-    let rejection = wait_until("writes are refused", || {
+    wait_until("the bulk load is open", || bulk_loads(&dev)["open"].is_object());
+    let rejection = wait_until("writes are rejected", || {
         let put = dev
             .text_command(&words("delete default absent --timeout 1s"))
             .output()
@@ -132,9 +132,9 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
     assert!(!rejection.contains("cluster status"), "{rejection}");
     signal(piped.id(), "TERM");
     assert_eq!(piped.wait().unwrap().code(), Some(143));
-    wait_until("the load is cancelled", || bulk_loads(&dev).is_null());
+    wait_until("the bulk load is cancelled", || bulk_loads(&dev).is_null());
 
-    // With r = 1, the load waits for the node that is down.
+    // With r = 1, a bulk load must write to every replica, so it blocks while n3 is down.
     dev.ok(&words("bucket set default --r 1"));
     dev.node("kill", 3);
     for node in [1, 2] {
@@ -147,7 +147,7 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("the load is open", || bulk_loads(&dev)["open"].is_object());
+    wait_until("the bulk load is open", || bulk_loads(&dev)["open"].is_object());
     import.kill().unwrap();
     import.wait().unwrap();
     dev.fails(5, "unavailable", &words("put default new 1"));

@@ -1,5 +1,5 @@
-//! Long commands that are killed at random points and repeated after the data has changed, or that run twice
-//! at once. Whenever a command reports success, its result must be complete.
+//! Long-running commands that are killed at random points and rerun after the data has changed, or that run
+//! concurrently. Whenever a command reports success, its result must be complete.
 
 use std::{
     collections::BTreeMap,
@@ -18,10 +18,9 @@ use serde_json::{Value, json};
 
 const KEYS: usize = 100;
 
-/// The values of each key.
 type ValuesByKey = BTreeMap<String, Vec<Value>>;
 
-/// Writes the file `in`, as an export or as tsv. Returns what importing it must result in.
+/// Writes the file `in` in export or TSV format. Returns the values expected after importing it.
 fn write_input(dev: &DevCluster, mode: &str, number: u8, is_export: bool) -> ValuesByKey {
     let value = if mode == "document" {
         json!({ "n": number })
@@ -68,7 +67,7 @@ fn time_command(dev: &DevCluster, line: &str) -> Duration {
     began.elapsed()
 }
 
-/// Kills a command after `delay`. Returns the whole lines that it has printed.
+/// Kills a command after `delay`. Returns the complete JSON lines that it printed.
 fn kill_after(dev: &DevCluster, line: &str, delay: Duration) -> Vec<Value> {
     let mut child = spawn(&mut dev.command(&words(line)));
     thread::sleep(delay);
@@ -91,7 +90,7 @@ fn killed_import_completes_when_rerun() {
             let line = format!("{import}{}", if swaps { " --swap" } else { "" });
             let mut expected = write_input(&dev, mode, round, round % 2 == 0);
             kill_after(&dev, &line, took.mul_f64(rng.random_range(0.2..1.5)));
-            // These changes may fail: a load rejects them, and each mode accepts only some.
+            // These writes may fail: an open bulk load rejects them, and each mode supports only some.
             for change in ["delete B 1", r#"put B 2 {"x":1}"#, "increment B 3"] {
                 dev.run(&words(&format!(
                     "{} --timeout 500ms",
@@ -134,7 +133,7 @@ fn concurrent_imports_of_same_file_apply_once() {
     }
     assert_eq!(wrong, []);
 
-    // Imports on different machines share no lock.
+    // Separate state directories simulate imports on different machines, which share no lock.
     let expected = write_input(&dev, "counter", 5, false);
     let import = words("import counts in");
     let both = ["a", "b"].map(|state| spawn(dev.command(&import).env("XDG_STATE_HOME", state)));

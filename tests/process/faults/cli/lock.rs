@@ -4,7 +4,7 @@ use std::{path::Path, process::Command};
 
 use quorate_harness::{DevCluster, JsonRepl, bash, signal, wait_until, words};
 
-/// Prints the ids of its parent, and of a child that ignores SIGTERM and has left the session.
+/// Prints the pids of the script's parent (the watchdog) and of a detached child that ignores SIGTERM.
 const SIGTERM_IGNORING_SCRIPT: &str = "trap '' TERM; setsid sleep 600 & echo [$PPID,$!]; wait";
 
 fn under_lock(dev: &DevCluster, key: &str, script: &str) -> Command {
@@ -25,7 +25,7 @@ fn command_never_outlives_its_lock_under_any_signal() {
         (case, holder, child)
     });
     for (case, holder, child) in holders {
-        // A zombie has no working directory.
+        // Check `cwd`, which a zombie lacks, so that a dead but unreaped child counts as exited.
         wait_until(case, || !Path::new(&format!("/proc/{child}/cwd")).exists());
         signal(holder.pid(), "CONT");
         assert_eq!(

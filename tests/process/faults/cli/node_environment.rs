@@ -70,7 +70,7 @@ fn low_open_file_limit_is_raised_or_reported() {
     assert!(message.contains("may open 64 files"), "{message}");
 
     let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
-    // Until the shell has become the node, `dev node start` does not find it, and would start another one.
+    // Wait until the shell has executed the node, or `dev node start` would start a second one.
     wait_until("the node listens", || {
         TcpStream::connect(dev.ports.http(1)).is_ok()
     });
@@ -92,7 +92,7 @@ fn missing_data_volume_does_not_bootstrap_new_cluster() {
     assert!(message.contains("is the volume mounted?"), "{message}");
 
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
-    // A store that was set aside shows that the volume is there.
+    // If a corrupt store was moved aside, the volume is mounted, so the error must not blame it.
     quorate_harness::copy_dir(&dev.path("volume"), &dev.path("node1/data"));
     fs::rename(
         dev.path("node1/data/engine"),
@@ -171,14 +171,14 @@ fn expiring_certificates_trigger_warning_and_can_be_renewed() {
     let dev = DevCluster::start();
     let row = || dev.ok(&["cluster", "status"]).json["nodes"][0].clone();
     let expires = |json: &Value| json["certificate_expires"].as_str().map(str::to_owned);
-    wait_until("the end is told", || expires(&row()).is_some());
+    wait_until("the expiry is reported", || expires(&row()).is_some());
     let at = dev.path("");
     let renew = ["tls", "renew", "--ca", "ca", "node1/tls"];
     let renewed = run_in(&at, &[&renew[..], &["--expires", "5d"]].concat());
     assert_eq!(renewed.exit, 0, "{}", renewed.json);
     let end = renewed.json["expires"].as_str().unwrap().to_owned();
     signal(dev.pid(1).unwrap(), "HUP");
-    wait_until("the new end is told", || {
+    wait_until("the new expiry is reported", || {
         expires(&row()).as_ref() == Some(&end)
     });
     let table = dev.text_command(&["cluster", "status"]).output().unwrap();
@@ -188,7 +188,7 @@ fn expiring_certificates_trigger_warning_and_can_be_renewed() {
         "{table}"
     );
 
-    // No certificate expires later than that of its CA, so the CA is renewed first.
+    // A certificate cannot outlive its CA, so renew the CA first.
     let authority = run_in(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
     assert_eq!(authority.exit, 0, "{}", authority.json);
     let renewed = run_in(&at, &renew);
@@ -217,11 +217,11 @@ fn status_omits_node_that_left_ring() {
     assert_eq!(names(), three, "while it runs");
     dev.node("stop", 4);
     dev.change_ring(&["weight", "n1", "1"]);
-    assert_eq!(names(), three, "after its end");
+    assert_eq!(names(), three, "after it stops");
     // Without its data the node asks to join again.
     fs::remove_dir_all(dev.path("node4/data")).unwrap();
     dev.node("start", 4);
-    wait_until("it waits for a place", || {
+    wait_until("n4 is a pending member", || {
         names().get(3).is_some_and(|row| row == "n4 joining")
     });
 }
@@ -249,21 +249,21 @@ fn forced_commit_lets_last_node_serve_and_others_rejoin() {
     dev.fails(5, "unavailable", &["ring", "commit", digest]);
     let forced = dev.ok(&["ring", "commit", "--force", "dev", digest]).json;
     let next = plan["epoch"].as_u64().unwrap() + 1_001;
-    assert_eq!(forced["epoch"], next, "the answer is about the new ring");
+    assert_eq!(forced["epoch"], next, "the response has the new epoch");
     dev.ok(&["ring", "wait"]);
     assert_eq!(states(), ["up"]);
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "1"]).values(), ["v"]);
 
     dev.node("start", 2);
     dev.retry(&["ring", "stage", "join", "n2"]);
-    wait_until("n2 has given away what it held", || {
+    wait_until("n2 has handed off its records", || {
         dev.commit_ring().result()
     });
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }
 
-/// After the second change, no configuration names the node, and it still takes itself for a member.
+/// After the second ring change, no configuration lists n4, although n4 still considers itself a member.
 #[test]
 fn removed_node_can_rejoin_after_later_ring_changes() {
     let dev = DevCluster::with_nodes(4);

@@ -56,7 +56,7 @@ fn import_survives_node_kill_and_keeps_last_line_per_key() {
         assert_eq!(again.status.code(), Some(0));
     }
 
-    // It is no error if the reader closes the pipe early.
+    // The export must exit successfully if the reader closes the pipe early.
     let mut keys = spawn(&mut dev.command(&["export", "default", "--format", "tsv"]));
     drop(keys.stdout.take());
     assert_eq!(keys.wait().unwrap().code(), Some(0));
@@ -91,7 +91,7 @@ fn shell_reconnects_after_node_restart() {
         shell.call("get default k --r 1")["exit"] == 0
     });
     eprintln!(
-        "answered again after {waited:?}, unasked after {:?}",
+        "reconnected after {waited:?}, and after {:?} when idle",
         began.elapsed()
     );
     assert_eq!(shell.wait_for_exit(), Some(0));
@@ -106,7 +106,7 @@ fn unknown_outcome_write_is_retried_with_reported_op_id() {
     let seen = shell.call("get default k");
     let context = seen["context"].as_str().unwrap();
     let put = format!("put default k w --context {context}");
-    // If n1 notices the pause before the put arrives, it refuses the put (exit code 5), and nothing is
+    // If n1 notices the pause before the put arrives, it rejects the put (exit code 5), and nothing is
     // applied. The test needs an unknown outcome, so it tries again.
     let unknown = wait_until("a put has an unknown outcome", || {
         dev.node("pause", 2);

@@ -69,7 +69,7 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "3"]).values(), ["v"]);
     assert!(
         transferred_bytes(&dev, 4) > 0,
-        "the first scrape comes late"
+        "transfers before the first scrape are counted"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Nodes that go on running after their removal. One is stolen, as in `how-to/stolen-node.md`.
+//! Nodes that keep running after their removal, including a stolen one (see `how-to/stolen-node.md`).
 
 use std::fs;
 
@@ -28,7 +28,7 @@ fn assert_locked_out(dev: &DevCluster) {
         "bucket create loot",
     ] {
         let tried = dev.run_on(3, &words(&format!("{line} --timeout 1s")));
-        // Exit code 2 would be a mistake in the command.
+        // The command must fail, but not with exit code 2, which indicates a usage error.
         assert!(![0, 2].contains(&tried.exit), "{line}: {}", tried.json);
     }
     assert!(!run_on_n1(dev, "bucket list").to_string().contains("loot"));
@@ -54,7 +54,7 @@ fn stolen_node_is_locked_out_and_its_name_can_be_reused() {
     });
     assert_locked_out(&dev);
     change_ring(&dev, "remove n3 --dead");
-    // Staging the name does not bring the old key back.
+    // Staging a join under the same name must not readmit the revoked certificate.
     run_on_n1(&dev, "ring stage join n3");
     assert_locked_out(&dev);
 
@@ -70,7 +70,7 @@ fn stolen_node_is_locked_out_and_its_name_can_be_reused() {
 
     wait_until("clients discover the successor", is_listed);
 
-    // A removal alone ends a running node too.
+    // Removal locks out a running node even without a revocation.
     change_ring(&dev, "remove n3 --dead");
     assert_locked_out(&dev);
 }
@@ -115,7 +115,7 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     run_on_n1(&dev, "bucket create kept --n 1");
     run_on_n1(&dev, "put kept k survivor");
     run_on_n1(&dev, "access revoke thief");
-    // The other side makes more changes than the survivor.
+    // The removed majority makes more configuration changes than n1, but n1's configuration must win.
     for number in 0..12 {
         other(&format!("bucket create unknown{number}"));
     }
@@ -134,7 +134,7 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     assert_eq!(dev.ok(&words("get shared k --r 3")).values(), ["late"]);
     other("bucket create new");
     assert!(dev.run_on(2, &words("get new k --r 3")).values().is_empty());
-    // The revocation has survived, so only the second command has nothing to undo.
+    // The revocation is still in force, so only the second `reinstate` warns that there is nothing to undo.
     assert!(other("access reinstate thief")["warning"].is_null());
     assert!(other("access reinstate thief")["warning"].is_string());
 }

@@ -8,7 +8,7 @@ use quorate_harness::{
 };
 use serde_json::{Value, json};
 
-/// The hot key tries to clear the operator's screen.
+/// Contains the escape sequence that clears the screen, which `top` must not print unescaped.
 const HOT_KEY: &str = "hot\x1b[2J";
 
 fn table_output(dev: &DevCluster, line: &str) -> String {
@@ -24,7 +24,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
     dev.ok(&["put", "carts", "large", &"x".repeat(50_000)]);
     let nodes = [1, 2, 3, 4].map(|number| HttpClient::new(&dev, number));
     let mut sent = 0;
-    // One read in twenty is for the hot key, and each node sees only a part of those.
+    // One read in twenty is for the hot key, and these reads are spread over all four nodes.
     let mut load = || {
         for turn in 0..80 {
             sent += 1;
@@ -39,7 +39,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
         load();
         let top = dev.ok(&words("top --once")).json;
         let rate = |at: usize| top["keys"][at]["per_second"].as_f64().unwrap_or(0.0);
-        // Only one node knows the large key, so all must have responded.
+        // Require a response from every node, because only one has recorded the large key.
         let is_whole = top["silent"] == json!([]);
         let is_found = is_whole && top["keys"][0]["key"] == HOT_KEY && rate(0) > 3.0 * rate(1);
         if is_found { Ok(top) } else { Err(top) }
@@ -56,7 +56,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
     let counted = "quorate_bucket_requests_total{bucket=\"carts\",kind=\"read\",outcome=\"ok\"}";
     assert!(metrics(&dev, 1).contains(counted));
 
-    // The first node is no replica of this key, so it forwards the write.
+    // Choose a key of which n1 is not a replica, so that n1 forwards the write.
     let key = (0..1_000).map(|number| format!("k{number}")).find(|key| {
         let place = dev.ok(&["ring", "show", "--key", "carts", key]).json;
         !place["replicas"].as_array().unwrap().contains(&json!("n1"))
@@ -69,10 +69,10 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
             && request["forwarded_by"] == "n1"
             && request["error"] == "unknown_outcome"
     };
-    // A write waits for a paused replica only until the others know that it is down.
+    // Retry, because a write stops waiting for the paused replica once that replica is marked down.
     let slow = wait_until("a write has waited for the paused replica", || {
         dev.node("resume", 3);
-        wait_until("all replicas answer", || {
+        wait_until("all replicas respond", || {
             nodes[0].put(&put, b"v", &[]).status < 300
         });
         dev.node("pause", 3);
@@ -90,7 +90,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
         assert!(response["silent"].as_array().unwrap().contains(&paused));
     }
     let shown = table_output(&dev, "slow --limit 100");
-    // On a busy machine, the many reads may have waited longer for a disk.
+    // Do not require n3 here: on a busy machine, the reads may have waited longer for a disk.
     assert!(shown.contains("waited longest for "), "{shown}");
     assert!(shown.contains("! no response from"), "{shown}");
 
@@ -104,7 +104,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
             .any(|entry| entry[3] == words)
     });
     assert_eq!(redis.call("SLOWLOG GET 1").as_array().unwrap().len(), 1);
-    // The attempt of a second coordinator may end after the write, and so after a reset.
+    // Retry, because a second coordinator's attempt at the write may be logged after the reset.
     wait_until("a reset empties SLOWLOG", || {
         redis.call("SLOWLOG RESET");
         !redis.call("SLOWLOG GET -1").to_string().contains("carts")

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 const KEYS: u64 = 100;
 
-/// Returns text that hardly compresses. Every 25th value is so large that it is stored in pieces.
+/// Returns poorly compressible text. Every 25th value is large enough to be stored in chunks.
 fn value(key: u64) -> String {
     let hashes = if key.is_multiple_of(25) { 150 } else { 25 };
     let hash = |part| blake3::hash(format!("{key} {part}").as_bytes()).to_string();
@@ -66,19 +66,19 @@ fn break_store(dev: &DevCluster, number: u16, engine: &str) {
     fs::write(dev.path(&format!("node{number}/data/engine/{file}")), "").unwrap();
 }
 
-/// Starts n1, and waits until it has logged `reason`. Returns the command that waits for its readiness.
+/// Starts n1, and waits until it logs `reason`. Returns the `dev node start` process, which is still running.
 fn start_blocked(dev: &DevCluster, reason: &str) -> Child {
     let starting = dev
         .command(&words("dev node start 1"))
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("n1 names the obstacle", || dev.log(1).contains(reason));
+    wait_until("n1 logs the reason", || dev.log(1).contains(reason));
     assert!(!dev.path("node1/data/engine.refused-1").exists());
     starting
 }
 
-/// Creates the file that the log of n1 names, and waits until the node is ready.
+/// Creates the `ABANDON` file that n1's log suggests, and waits until the node is ready.
 fn abandon_store(dev: &DevCluster, mut starting: Child) {
     let log = dev.log(1);
     let (_, advice) = log.rsplit_once("`touch ").unwrap();
@@ -210,7 +210,7 @@ fn salvage_restores_every_mode_into_new_single_node_cluster(engine: &str) {
     let store = dev.path("node1/data/engine.refused-1");
     let foreign = DevCluster::with_engine(1, engine).run(&["salvage", store.to_str().unwrap()]);
     assert_eq!(foreign.exit, 2);
-    // The second run must neither add siblings nor count twice.
+    // A second salvage must neither add siblings nor double a counter.
     for restored in [1, 0] {
         for mode in modes {
             let all = dev.ok(&words(&format!("{SALVAGE_COMMAND} {mode}"))).json;
@@ -301,8 +301,8 @@ fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
         ["CURRENT", "MANIFEST", ".log", ".sst"]
     };
     let all = KEYS + 1;
-    // The faults, the fewest intact records, and whether a file is reported. fjall's journal still holds what
-    // has been flushed, so it would hide the loss of an SSTable.
+    // Each case lists the faults, the minimum number of intact records, and whether a file is reported as
+    // unreadable. Some also delete the log: fjall's retains flushed records, and would hide a lost SSTable.
     for (faults, fewest, is_reported) in [
         (&[(current, Empty)][..], all, false),
         (&[(current, Missing)], all, false),

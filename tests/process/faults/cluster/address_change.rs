@@ -1,4 +1,4 @@
-//! A member that returns at another address.
+//! A member that restarts with a different address.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ fn change_port(dev: &DevCluster, number: u16) -> String {
 
 async fn wait_until_up_at(client: &Client, name: &str, address: &str) {
     wait_until_async(&format!("{name} is up at {address}"), async || {
-        let status = client.admin().status().await.expect("it answers");
+        let status = client.admin().status().await.expect("it responds");
         let node = status.nodes.iter().find(|node| node.name == name);
         let (at, state) = node
             .map(|node| (&*node.address, node.state.as_str()))
@@ -73,7 +73,7 @@ fn member_on_new_port_is_found_by_nodes_and_clients() {
     }
     let ring = runtime
         .block_on(raw::ring(&client))
-        .expect("it answers")
+        .expect("it responds")
         .ring;
     let n2 = ring.members().iter().find(|member| member.name == "n2");
     assert_eq!(n2.expect("a member").address, address);

@@ -40,7 +40,7 @@ async fn lock_renews_while_caller_blocks_and_is_released_on_cancel() {
     let client = dev.client().await;
     let version = || dev.retry(&words("get locks blocked"))["version"].as_u64();
     let held = client.lock("locks", "blocked").acquire().await.unwrap();
-    // This blocks the only thread of the test's runtime.
+    // Block the only thread of the test's runtime. The lock must still be renewed.
     wait_until("the lock is renewed", || version() > Some(held.token()));
     assert!(!held.is_lost());
     held.release().await.unwrap();
@@ -100,7 +100,7 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
             (key == 7).then_some(ErrorCode::Conflict)
         );
     }
-    // One after the other, each key would cost this node two messages and a sync.
+    // Without batching, each key would cost this node two messages and an fsync.
     let after = costs();
     assert!(
         after[0] - before[0] < KEYS && after[1] - before[1] < KEYS / 2,

@@ -14,7 +14,7 @@ use quorate_harness::DevCluster;
 const INCREMENTS: u64 = 100_000;
 const COUNTERS: u64 = 2_000;
 const CLIENTS: u64 = 60;
-/// A client gives an increment up after this many attempts.
+/// The number of attempts after which a client abandons an increment.
 const ATTEMPTS: u32 = 40;
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct IncrementTally {
     unknown_outcomes: AtomicU64,
 }
 
-/// Returns an id with the present time. A counter cannot tell the age of a retry that has none.
+/// Returns an operation id containing the current time, from which a counter determines a retry's age.
 fn op_id_for(number: u64) -> OpId {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
     OpId::from_parts(
@@ -34,8 +34,8 @@ fn op_id_for(number: u64) -> OpId {
     )
 }
 
-/// Increments until all are begun. Each further attempt goes to the next node, and so across the network
-/// partition.
+/// Sends increments until `INCREMENTS` have been started. Each retry goes to the next node, so retries cross
+/// the network partition.
 async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
     loop {
         let number = tally.started.fetch_add(1, Ordering::Relaxed);
@@ -60,7 +60,7 @@ async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
             };
             tally.retried.fetch_add(may_count.into(), Ordering::Relaxed);
             match increment.timeout(Duration::from_millis(500)).send().await {
-                // The answer to one attempt in a hundred is lost on its last step.
+                // Simulate a lost response for about 1 % of the increments, which forces a retry.
                 Ok(_) if number.is_multiple_of(101) && !may_count => may_count = true,
                 Ok(_) => {
                     outcome_count = &tally.acknowledged;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use quorate_harness::{DevCluster, copy_dir, wait_until};
 use serde_json::Value;
 
-/// Reads a key with `r` replicas. Retries, because the answers of a node that was just rebuilt may
-/// not count yet.
+/// Reads a key from `r` replicas. Retries, because a node that was just rebuilt may not count towards the
+/// quorum yet.
 pub(super) fn get_value(dev: &DevCluster, key: &str, r: &str) -> Option<String> {
-    let response = wait_until(&format!("{r} replicas answer for {key}"), || {
+    let response = wait_until(&format!("{r} replicas respond for {key}"), || {
         let response = dev.run(&["get", "default", key, "--r", r]).json;
         if response["error"].is_null() {
             Ok(response)
@@ -119,7 +119,7 @@ fn rolled_back_data_dir_gets_new_id_without_data_loss() {
     let all = names.len();
     names.sort();
     names.dedup();
-    assert_eq!(names.len(), all, "no name was given twice");
+    assert_eq!(names.len(), all, "no dot is reused");
     assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("first"));
     dev.ok(&["cluster", "wait-converged"]);
 }

@@ -57,6 +57,6 @@ async fn delayed_write_on_resumed_node_does_not_undo_delete() {
     }
     assert!(
         checked > 0,
-        "no write was acknowledged beside a node that stood still"
+        "no write was acknowledged while a node was paused"
     );
 }

@@ -9,7 +9,7 @@ use super::data_directories::{data_dir, data_dir_id, wait_until_rebuilt};
 #[test]
 fn rolling_rebuild_switches_engines_under_load() {
     let dev = DevCluster::with_engine(3, "fjall");
-    // No client writes these keys again, so only the rebuilds can carry them over.
+    // No client rewrites these keys, so they survive only if the rebuilds copy them.
     let mut lines = String::new();
     for key in 0..500 {
         writeln!(lines, "{key}\tvalue {key}").unwrap();

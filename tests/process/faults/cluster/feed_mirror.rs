@@ -1,4 +1,4 @@
-//! A mirror ends with the bucket's state, although nodes are killed and lose their disks.
+//! A feed mirror converges to the bucket's state, even though nodes are killed and lose their disks.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -7,7 +7,7 @@ use quorate_harness::{DevCluster, wait_until_async, words};
 
 #[derive(Default)]
 struct MirrorTable {
-    /// Each key's value, and whether the row is old.
+    /// Each key's value, and whether the row predates the current snapshot, in which case `sweep` deletes it.
     rows: BTreeMap<Bytes, (Bytes, bool)>,
     cursor: Option<Cursor>,
     snapshots: u32,
@@ -105,7 +105,7 @@ async fn feed_mirror_converges_after_kills_disk_loss_and_resync() {
             }
         }
         dev.retry(&words("bucket set rows --feed 1h"));
-        // The mirror is dropped at any point of its work, and goes on from the cursor that it has saved.
+        // Each round cancels the mirror at an arbitrary point, and the next resumes from the saved cursor.
         let feed = bucket
             .feed()
             .limit(30)

@@ -1,4 +1,4 @@
-//! Records histories of strong keys under faults, and has an independent checker judge them.
+//! Records histories of strong keys under faults, and verifies them with a third-party checker.
 //!
 //! `todc-utils` provides both the algorithm (Wing, Gong and Lowe) and the model, which is the register of
 //! Jepsen's etcd test. Every write has a unique value, so comparing versions amounts to comparing values.
@@ -79,7 +79,7 @@ impl Register {
         Some((value?, got.version.unwrap_or(0)))
     }
 
-    /// Writes the current logical time, if the key is still as `expected`. Returns whether that succeeded.
+    /// Writes the current logical time, conditional on the version in `expected` if given. True on success.
     async fn write(&self, client: &Client, expected: Option<(u32, u64)>) -> bool {
         let now = self.tick();
         let mut put = client.put(BUCKET, &self.key, now.to_string());
@@ -97,7 +97,7 @@ impl Register {
         status == Okay
     }
 
-    /// Runs a client. Those with even numbers only read, so that an isolated node keeps getting reads.
+    /// Runs a client. Even-numbered clients only read, so that an isolated node keeps receiving reads.
     async fn run(self: Arc<Self>, client: Client, number: u64) {
         let mut rng = Pcg64Mcg::seed_from_u64(number);
         while !self.is_stopped.load(SeqCst) {
@@ -108,7 +108,7 @@ impl Register {
             } else {
                 self.write(&client, self.read(&client).await).await;
             }
-            // The checker's cost is quadratic in the length of the history.
+            // Pause to keep the history short, because the checker's cost is quadratic in its length.
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..60))).await;
         }
     }
@@ -129,7 +129,7 @@ fn is_linearizable(history: &[TimedOperation]) -> bool {
     };
     let mut actions = Vec::new();
     for (id, one) in history.iter().enumerate() {
-        // An unacknowledged write that nobody has read explains nothing, but would double the search.
+        // Omit unacknowledged writes that no read returned: each would double the search to no effect.
         if one.ended_at != NEVER || was_read(one.began_at) {
             actions.push((one.began_at, (id, Action::Call(one.operation))));
             actions.push((one.ended_at, (id, Action::Response(one.operation))));

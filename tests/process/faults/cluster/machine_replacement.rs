@@ -40,7 +40,7 @@ fn snapshot(dev: &DevCluster, number: u16, to: &str) {
     dev.node("resume", number);
 }
 
-/// Returns a cluster of three nodes that n1 has founded alone.
+/// Returns a three-node cluster that was bootstrapped from n1 alone.
 fn grown_from_one_node() -> DevCluster {
     let dev = DevCluster::with_nodes(1);
     put(&dev, "old", "tea");
@@ -51,7 +51,7 @@ fn grown_from_one_node() -> DevCluster {
     dev
 }
 
-/// Kills all three nodes, and lets successors of `initial_members` acknowledge a write in a second cluster.
+/// Kills all nodes, then wipes and restarts `initial_members`. They form a second cluster and accept a write.
 fn bootstrap_again(dev: &DevCluster, initial_members: &[u16]) {
     for number in 1..=3 {
         dev.node("kill", number);
@@ -161,7 +161,7 @@ fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
     let clone = || ServeProcess::start(&dev, "clone/node.toml --http 127.0.0.1:0");
     dev.retry(&words("put default all tea --w 3"));
 
-    // The clone reaches only n3, which hears of the original only through n2.
+    // The clone reaches only n3, which can observe the original n1 only indirectly, through n2.
     fs::write(&cut, format!("{}\n{}", dev.address(1), dev.address(3))).unwrap();
     fs::write(
         &clone_cut,
@@ -181,7 +181,7 @@ fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
     assert_eq!(data_dir_id(&dev, "n1"), before);
     assert_eq!(status_row(&dev, "n1")["address"], *dev.address(1));
 
-    // While the original is down, the clone is a node that has moved, but only once an operator says so.
+    // Even with the original down, the clone starts only after an operator deletes `refused-clone`.
     dev.node("kill", 1);
     assert_eq!(clone().exit_code(), Some(2));
     fs::remove_file(dev.path("clone/data/refused-clone")).unwrap();

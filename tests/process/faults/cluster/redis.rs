@@ -1,5 +1,5 @@
-//! Redis clients work while nodes are killed, paused and restarted. Every command that was answered
-//! must have taken effect exactly once.
+//! Redis clients send commands while nodes are killed, paused and restarted. Every acknowledged command must
+//! take effect exactly once.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Default)]
 struct RedisHistory {
-    /// The results of the increments that were answered.
+    /// The results of the acknowledged increments.
     incr_results: Vec<u64>,
     unknown_incrs: u64,
     /// Each element that was sent to the list, and whether its push was acknowledged.
@@ -43,7 +43,7 @@ fn run_client(
     let mut connection = None;
     let mut turn = usize::from(client);
     let deadline = Instant::now() + WAIT_MAX;
-    // A slow machine needs longer than the faults last to produce enough history.
+    // Continue after the faults until there are enough results, which takes longer on a slow machine.
     while !stop.load(Ordering::Relaxed)
         || (history.incr_results.len() < 20 && Instant::now() < deadline)
     {
@@ -125,7 +125,7 @@ fn acked_redis_commands_apply_exactly_once_under_faults() {
     let unknown = history.iter().map(|t| t.unknown_incrs).sum::<u64>();
     sums.sort_unstable();
     sums.dedup();
-    assert_eq!(sums.len(), acked, "two increments were told the same sum");
+    assert_eq!(sums.len(), acked, "two increments returned the same sum");
     let possible = acked as u64..=acked as u64 + unknown;
     assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
 
@@ -142,7 +142,7 @@ fn acked_redis_commands_apply_exactly_once_under_faults() {
         );
     }
     assert!(occurrences.is_empty(), "nobody pushed {occurrences:?}");
-    assert!(acked > 100, "only {acked} increments were answered");
+    assert!(acked > 100, "only {acked} increments were acknowledged");
 }
 
 #[test]
@@ -174,13 +174,13 @@ fn unread_replies_cannot_exhaust_memory() {
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         let mut client = RedisClient::open(&dev, 1);
-        client.write(&"GET k\r\n".repeat(200)).expect("it reads on");
+        client.write(&"GET k\r\n".repeat(200)).expect("the node reads");
         clients.push(client);
     }
-    // The clients hold back their reads. A node without backpressure would buffer the answers meanwhile.
+    // The clients do not read their replies. Without backpressure, the node would buffer them all meanwhile.
     thread::sleep(Duration::from_secs(2));
     let grown = dev.memory(1).saturating_sub(before);
-    assert!(grown < 400 << 20, "{grown} bytes for answers of 1.6 GB");
+    assert!(grown < 400 << 20, "{grown} bytes for replies of 1.6 GB");
     assert_eq!(other.call("PING"), "+PONG", "others are served");
 }
 
@@ -196,6 +196,6 @@ fn worst_case_glob_pattern_does_not_block_other_commands() {
     assert_eq!(other.call("INCR k"), 1);
     assert_eq!(other.call("MULTI"), "+OK");
     assert_eq!(other.call("MGET k"), "+QUEUED");
-    assert_eq!(other.call("EXEC"), json!([["1"]]), "MGET answers an array");
+    assert_eq!(other.call("EXEC"), json!([["1"]]), "MGET returns an array");
     assert_eq!(slow.read(), json!(["0", []]));
 }

@@ -1,4 +1,4 @@
-//! What one Redis user keeps or computes is bounded, and leaves room for the others.
+//! Each Redis user's memory and CPU time are limited, so that other users are still served.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use quorate_harness::{
 };
 use serde_json::{Value, json};
 
-/// Only the limit of time ends this script.
+/// A script that loops until it reaches the time limit.
 const ENDLESS_SCRIPT: &str = "local s = ('1'):rep(4e6) while s + 1 do end";
 
 fn token(dev: &DevCluster, name: &str) -> String {
@@ -80,7 +80,7 @@ fn redis_memory_and_script_time_are_bounded_per_user() {
     check_scripts_can_be_disabled(&dev);
 }
 
-/// Six of these words would fill the user's memory for requests, and its next one would be refused.
+/// If idle connections retained these 3 MB arguments, six would exhaust the user's request memory.
 fn check_idle_connections_free_arguments(connect: &impl Fn() -> RedisClient) {
     let long = "0".repeat(3_000_000);
     for (words, why) in [
@@ -105,7 +105,7 @@ fn check_idle_connections_free_arguments(connect: &impl Fn() -> RedisClient) {
 }
 
 fn check_disconnect_stops_scripts(mut leaving: RedisClient, other: &mut RedisClient) {
-    // To their ends, these scripts would run for minutes.
+    // These scripts would run for minutes if the disconnect did not stop them.
     let slow = encode(["EVAL", ENDLESS_SCRIPT, "0"]).repeat(100);
     let pipeline = [
         encode(["SET", "k", "before"]),

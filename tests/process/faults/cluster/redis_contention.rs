@@ -32,13 +32,13 @@ fn stalled_subscriber_is_disconnected_without_affecting_others() {
 
 #[test]
 fn contending_list_writers_make_progress_on_all_nodes() {
-    /// The pushes that every node must reach. The others go on pushing until then.
+    /// The minimum number of pushes per node. All nodes keep pushing until the slowest reaches it.
     const PUSHES_PER_NODE: usize = 100;
     let dev = DevCluster::with_nodes(3);
     let mut checker = publisher(&dev);
     let pushed = [(); 3].map(|()| AtomicUsize::new(0));
     let counts = || pushed.each_ref().map(|count| count.load(Ordering::Relaxed));
-    // Without turns, one node would push thousands of times before the last one has reached the goal.
+    // Cap the pushes: without fairness, one node would push thousands of times before the slowest finished.
     let should_continue = || {
         counts().iter().any(|count| *count < PUSHES_PER_NODE)
             && counts().iter().all(|count| *count < 20 * PUSHES_PER_NODE)

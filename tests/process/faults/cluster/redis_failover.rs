@@ -1,4 +1,4 @@
-//! Redis clients learn which nodes serve them, and get a reason to leave a node that does not.
+//! Redis clients discover the serving nodes, and get errors that make them fail over from any other node.
 
 use std::{collections::BTreeSet, io::ErrorKind, net::TcpStream, thread};
 
@@ -9,7 +9,7 @@ use quorate_harness::{
 };
 use serde_json::{Value, json};
 
-/// Asks on a new connection, since a node that loses its quorum for a moment closes the old ones.
+/// Sends a command on a new connection, because a node closes its connections whenever it loses its quorum.
 fn call(dev: &DevCluster, number: u16, command: &str) -> Value {
     wait_until(command, || RedisClient::open(dev, number).try_call(command))
 }
@@ -22,7 +22,7 @@ fn retry(dev: &DevCluster, number: u16, command: &str) -> Value {
     })
 }
 
-/// Waits until the node `asked` spreads all slots over exactly the nodes `serving`. Returns its answer.
+/// Waits until `CLUSTER SLOTS` on node `asked` maps all slots to exactly `serving`. Returns the reply.
 fn wait_for_slots(dev: &DevCluster, asked: u16, serving: &[u16]) -> Value {
     let port = |number: &u16| u64::from(dev.ports.redis(*number).port());
     let expected: BTreeSet<_> = serving.iter().map(port).collect();
@@ -121,7 +121,7 @@ fn node_without_quorum_rejects_only_databases_it_cannot_serve() {
     assert_eq!(kept.call("SELECT 1"), "+OK");
     assert_eq!(kept.call("PING"), "+PONG");
     assert_eq!(kept.call("SET k v"), "+OK");
-    // Outside a grant, the answer does not show that the bucket exists.
+    // For a user without a grant, the reply must not reveal that the bucket exists.
     let made = dev.ok(&words(
         "tls token --ca quorate-dev/ca --role read --name other --scoped",
     ));
@@ -156,9 +156,9 @@ fn info_counts_clients_and_commands() {
 fn select_succeeds_while_node_is_starting() {
     let dev = DevCluster::start();
     (2..=3).for_each(|number| dev.node("kill", number));
-    // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
-    // On a slow machine the client may miss that time, and then the node starts again.
-    wait_until("a client meets the node while it loads", || {
+    // A node without peers waits a while before reporting ready, and `dev node start` blocks meanwhile. If
+    // the client misses that window on a slow machine, restart the node and try again.
+    wait_until("a client connects while the node is starting", || {
         dev.node("kill", 1);
         thread::scope(|scope| {
             scope.spawn(|| dev.run(&words("dev node start 1")));
@@ -166,7 +166,7 @@ fn select_succeeds_while_node_is_starting() {
             assert_eq!(redis.try_call("SELECT 1")?, "+OK");
             let client = redis.try_call("CLIENT INFO")?;
             assert!(client.to_string().contains(" db=1"), "{client}");
-            // A node that still loads after `SELECT` was loading during it.
+            // A `LOADING` error now proves that the node was still starting during `SELECT`.
             has_prefix(&redis.try_call("GET key")?, "-LOADING").then_some(())
         })
     });

@@ -1,5 +1,5 @@
-//! Every Redis command that writes, in every kind of bucket: it leaves the key readable with the promised
-//! value, or it is refused and changes nothing. A pipeline does what its commands do one by one.
+//! Runs every Redis write command in every kind of bucket. It must either store the expected value, or be
+//! rejected and change nothing. A pipeline must give the same results as individual commands.
 
 use std::{collections::BTreeSet, thread};
 
@@ -22,8 +22,8 @@ const BUCKET_KINDS: [(char, &str); 8] = [
     ('C', "counter --sorted"),
 ];
 
-/// The columns: the kinds that take the command, the [`fixture`], the command, its reply, and what the key
-/// then reads. `@` is the key, and `@2` another one.
+/// Columns: the bucket kinds that support the command, the [`fixture`], the command, its reply, and the key's
+/// value afterwards. `@` stands for the key, and `@2` for a second key.
 const CASES: &str = "
     tslcTSLC | number | FLUSHDB | +OK | null
     tslTSL   | number | APPEND @ 1 | 2 | 51
@@ -109,7 +109,7 @@ const CASES: &str = "
 /// This row empties the other databases too, so it runs alone.
 const FLUSHALL_CASE: &str = "tslcTSLC | number | FLUSHALL | +OK | null";
 
-/// Returns the commands that prepare a key, as far as its bucket takes them, and the one that reads it.
+/// Returns the commands that prepare a key, which some buckets may reject, and the command that reads it.
 fn fixture(name: &str) -> (&'static str, &'static str) {
     match name {
         "number" => ("INCRBY @ 5", "GET @"),
@@ -133,7 +133,7 @@ fn columns(row: &str) -> [&str; 5] {
     columns.try_into().unwrap()
 }
 
-/// A connection to one database, which takes new keys for each case.
+/// A connection to one Redis database. Each case uses new keys.
 struct Database {
     redis: RedisClient,
     bucket_kind: char,
@@ -186,7 +186,7 @@ impl Database {
         assert_eq!(exists, "0", "{case}");
     }
 
-    /// Only a delete removes siblings, and later commands of its pipeline find the key empty.
+    /// Runs a case on a key with siblings. Only a delete may remove them, and later commands must see that.
     fn check_on_siblings(&mut self, row: &str) {
         let command = columns(row)[2];
         let replies = self.run_single_and_pipelined(&format!(
@@ -198,7 +198,7 @@ impl Database {
             "DEL" | "UNLINK" | "FLUSHDB" => after == "null",
             "QUORATE.PUT" => after.starts_with("-SIBLINGS the key has 3"),
             "PUBLISH" | "SPUBLISH" => is_kept,
-            // The members of a sorted bucket are records of their own.
+            // Member commands may succeed in a sorted bucket, where each member is a separate record.
             _ => is_kept && (reply.starts_with('-') || self.bucket_kind == 'S'),
         };
         assert!(
@@ -256,7 +256,7 @@ fn write_commands_apply_or_are_rejected_in_every_bucket_mode() {
                         database.check_on_siblings(row);
                     }
                 }
-                // Increments share a request, also if one of them overflows.
+                // Pipelined increments are combined into one request, even if one of them overflows.
                 database.run_single_and_pipelined(
                     "INCRBY @ 9223372036854775805; GET @; INCR @; INCRBY @ 2; INCR @; GET @",
                 );

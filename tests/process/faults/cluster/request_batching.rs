@@ -1,5 +1,5 @@
-//! Concurrent HTTP and Redis requests share the messages between nodes. Commands on many keys wait for
-//! memory.
+//! Concurrent HTTP and Redis requests are batched into shared messages between nodes. Multi-key commands wait
+//! for memory instead of failing.
 
 use std::io::{BufReader, Write as _};
 
@@ -19,7 +19,7 @@ fn multi_key_requests_send_fewer_messages_than_keys() {
     let web = HttpClient::new(&dev, 1);
     let mut redis = RedisClient::open_ready(&dev, 1);
     let mut before = 0.0;
-    // Alone, each key would need a message to each of the two other replicas.
+    // Without batching, each key would need a message to each of the two other replicas.
     let mut count_messages = |what: &str| {
         let now = web.metrics()["quorate_peer_messages_sent_total"];
         let sent = now - std::mem::replace(&mut before, now);
@@ -28,7 +28,7 @@ fn multi_key_requests_send_fewer_messages_than_keys() {
     };
     let keys: Vec<String> = (0..KEYS).map(|number| format!("k{number}")).collect();
 
-    // Of two values for one key, the later one stays.
+    // `k0` appears twice in the `MSET`, and its later value must win.
     let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {key}")).collect();
     assert_eq!(
         redis.call(&format!("MSET k0 first {}", pairs.join(" "))),
@@ -50,14 +50,14 @@ fn requests_on_separate_connections_share_peer_messages() {
     const PAIRS: u32 = 100;
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
-    // HTTP connects last, because a connection must send its first request soon.
+    // Connect over HTTP last, because the node closes connections that do not send a request promptly.
     let redis: Vec<_> = (0..PAIRS)
         .map(|_| RedisClient::open_ready(&dev, 1))
         .collect();
     let with_http = |redis| (redis, BufReader::new(web.connect()));
     let mut clients: Vec<_> = redis.into_iter().map(with_http).collect();
     let sent = || web.metrics()["quorate_peer_messages_sent_total"];
-    // Background messages can spoil a round, but without batches every round would fail.
+    // Retry, because background messages can inflate the count. Without batching, every round would fail.
     wait_until(
         "a round takes fewer messages than either protocol has requests",
         || {
@@ -102,11 +102,11 @@ fn multi_key_command_waits_longer_for_memory_than_single_read() {
         }
         web.get(path, &[]).status == 503
     };
-    wait_until("unread answers fill the memory", &mut is_rejected);
+    wait_until("unread responses fill the memory", &mut is_rejected);
     let members: Vec<String> = (0..KEYS).map(|number| number.to_string()).collect();
     redis.send(&format!("SADD set {}", members.join(" ")));
     for _ in 0..2 {
-        wait_until("a later read has waited in vain", &mut is_rejected);
+        wait_until("a later read is rejected", &mut is_rejected);
     }
     drop(unread);
     assert_eq!(redis.read(), KEYS);

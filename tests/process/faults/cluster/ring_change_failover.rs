@@ -1,11 +1,11 @@
-//! The node that coordinates a change of the ring is killed.
+//! Kills the node that coordinates a ring change.
 
 use std::{process::Stdio, thread, time::Duration};
 
 use quorate_harness::{DevCluster, checked_writers::with_writers, wait_until};
 use serde_json::Value;
 
-/// Runs a command through a node. Returns its answer, or `None` if it fails.
+/// Runs a command through a node. Returns its response, or `None` if it fails.
 fn try_run_on(dev: &DevCluster, node: u16, args: &[&str]) -> Option<Value> {
     let options = ["--node", &dev.address(node), "--timeout", "5s"];
     dev.run(&[&options, args].concat()).result().ok()
@@ -42,8 +42,8 @@ fn ring_change_survives_kill_of_its_coordinator() {
         let mut ends = Vec::new();
         for (round, wait_ms) in [0, 3, 10, 30, 100, 300].into_iter().enumerate() {
             let weight = if round % 2 == 0 { "3" } else { "1" };
-            // Staging and planning get ten tries. They fail if a member answers too late, or if the
-            // previous iteration's ring change has only now been agreed on and is still moving data.
+            // Try staging and planning up to ten times. They fail if a member responds too late, or if the
+            // previous iteration's ring change was committed late and is still moving data.
             let mut plans = (0..10).filter_map(|_| {
                 let before = wait_for_stable_ring(&dev, &[1, 2, 3, 4]);
                 try_run_on(&dev, 1, &["ring", "stage", "weight", "n4", weight])?;
@@ -62,7 +62,7 @@ fn ring_change_survives_kill_of_its_coordinator() {
             dev.node("kill", 1);
             progress(50);
             if round > 2 {
-                // If there is nothing to abort, or it is too late, the abort is refused.
+                // If there is nothing to abort, or it is too late, the abort is rejected.
                 let is_aborted = try_run_on(&dev, 3, &["ring", "abort"]).is_some();
                 assert!(!is_aborted || before < wait_for_stable_ring(&dev, &others));
             }

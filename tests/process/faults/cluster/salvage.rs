@@ -43,9 +43,9 @@ fn rolled_back_data_is_quarantined_until_salvaged() {
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
-    // The count leaves out quarantined (set-aside) versions that the other replicas still hold, because the
-    // operator need not decide about those.
-    wait_until("it is counted", || {
+    // The count omits quarantined versions that other replicas still have, because they need no decision from
+    // the operator.
+    wait_until("the status counts the quarantined records", || {
         status_row(&dev, "n2")["quarantined"] == 2
     });
     let replaced = ("first".to_owned(), "replaced".to_owned());
@@ -100,7 +100,7 @@ fn salvage_restore_all_recovers_unreplicated_writes() {
     dev.retry(&words(r#"patch users old {"a":2,"b":2} --w 1"#));
     dev.retry(&words(r#"patch users new {"c":3} --w 1 --ttl 1h"#));
     quarantine_unreplicated_writes(&dev);
-    wait_until("it is counted", || {
+    wait_until("the status counts the quarantined records", || {
         status_row(&dev, "n2")["quarantined"] == 3
     });
     let missing = ("precious".to_owned(), "missing".to_owned());
@@ -153,7 +153,7 @@ fn rerun_of_killed_salvage_neither_duplicates_nor_undeletes() {
         dev.retry(&words(&format!("put default k{key} precious --w 1")));
     }
     quarantine_unreplicated_writes(&dev);
-    wait_until("it is counted", || {
+    wait_until("the status counts the quarantined records", || {
         status_row(&dev, "n2")["quarantined"] == 40
     });
     let first = dev.ok(&words("salvage n2 --limit 1")).json;

@@ -13,7 +13,7 @@ use quorate_harness::{
 };
 use serde_json::{Value, json};
 
-/// The first node of eu, and of us, in a cluster of `eu=3,us=3`.
+/// The first node of each site in a cluster started with `--sites eu=3,us=3`.
 const SITE_NODES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
 
 fn start(options: &str) -> DevCluster {
@@ -43,7 +43,7 @@ fn commit(dev: &DevCluster) {
     dev.ok(&words("ring wait --timeout 4m"));
 }
 
-/// Runs a command that must be refused as bad input, with these words in its message.
+/// Runs a command that must fail with `invalid_argument`, and with `message` in its error.
 #[track_caller]
 fn assert_invalid(dev: &DevCluster, line: &str, message: &str) {
     let error = dev
@@ -102,7 +102,7 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
         }
         assert!(run_in_site(&dev, site, "feed fed --until-current").contains(site));
         let http = HttpClient::new(&dev, number);
-        wait_until("the node calls itself healthy", || {
+        wait_until("the node reports a quorum", || {
             http.get("/health/quorum", &[]).status == 200
         });
         wait_until("PING fails in a database that needs both sites", || {
@@ -112,8 +112,8 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
                 .try_call("PING")
                 .filter(|reply| has_prefix(reply, "-CLUSTERDOWN"))
         });
-        // Once the node has noticed the network partition, it refuses without applying anything.
-        wait_until("a write to all sites is refused", || {
+        // Once the node detects the network partition, it rejects the write without applying it.
+        wait_until("a write to all sites is rejected", || {
             http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[])
                 .code()
                 == "unavailable"
@@ -172,7 +172,7 @@ fn bucket_data_stays_in_sites_of_its_placement() {
         (&json!("europe"), &json!("eu=3"))
     );
     dev.ok(&words("index create people by-name /name"));
-    // With an owner down, the writes look for a place for their hints.
+    // Kill an owner, to check that hints for it are not stored in the other site.
     dev.node("kill", 3);
     for key in 0..10 {
         run_in_site(
@@ -236,7 +236,7 @@ fn site_is_added_and_removed_under_load() {
         }
         commit(&dev);
     });
-    wait_until("eu has what us has written", || {
+    wait_until("site eu has the write from site us", || {
         dev.run(&words("get default from-us")).exit == 0
     });
 }

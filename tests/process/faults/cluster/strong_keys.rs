@@ -1,5 +1,4 @@
-//! Clients use strong keys while nodes are killed, paused and restarted. Their answers must be
-//! linearizable.
+//! Operations on strong keys must be linearizable while nodes are killed, paused and restarted.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +14,7 @@ use quorate_harness::{DevCluster, wait_until};
 
 const CLIENTS: usize = 6;
 
-/// An acknowledged operation. `position` is the counter value or the version in its answer.
+/// An acknowledged operation. `position` is the counter value or the version in its response.
 #[derive(Debug)]
 struct AckedOperation {
     began_at: Instant,
@@ -156,7 +155,7 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
     let acked = sums.acked.len() as u64;
     assert!(
         (acked..=acked + sums.unknown_outcomes).contains(&sum),
-        "{acked} increments were answered, {} are unknown, and the sum is {sum}",
+        "{acked} increments were acknowledged, {} are unknown, and the sum is {sum}",
         sums.unknown_outcomes
     );
     let text = value("words").await;
@@ -173,5 +172,5 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
             "{word}, with version {version:?}, is there {times} times"
         );
     }
-    assert!(acked > 50, "only {acked} increments were answered");
+    assert!(acked > 50, "only {acked} increments were acknowledged");
 }

@@ -1,5 +1,5 @@
-//! A proxy in front of n1, for QUIC and HTTP. It counts the operations on data, and causes the faults that
-//! no real node shows on demand.
+//! A QUIC and HTTP proxy in front of n1. It counts data requests, and injects faults that a real node cannot
+//! produce on demand.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -33,15 +33,15 @@ struct FaultScript {
     marked_retries: usize,
 }
 
-/// What happens to one attempt.
+/// How the proxy handles one request attempt.
 #[derive(PartialEq)]
 enum ProxyAction {
     Forward,
-    /// The node executes the attempt, and the connection breaks in place of the answer.
+    /// Forwards the attempt, but closes the connection instead of returning the response.
     DropResponse,
-    /// The proxy answers with this error of a node.
+    /// Responds with this error as if it came from a node.
     Reject(Value),
-    /// The proxy answers with a page of HTML, and this status.
+    /// Responds with an HTML page and this HTTP status.
     HtmlError(u16),
 }
 
@@ -85,7 +85,7 @@ impl FaultProxy {
         proxy
     }
 
-    /// Sets the faults of the next attempts, and begins to count anew.
+    /// Sets the space-separated faults for the next attempts, and resets the counts.
     pub(super) fn set_faults(&self, faults: &str) {
         let faults = faults.split_whitespace().map(str::to_owned).collect();
         *self.script.lock().unwrap() = FaultScript {
@@ -99,7 +99,7 @@ impl FaultProxy {
         json!({ "attempts": script.attempts, "ids": script.op_ids.len(), "marked": script.marked_retries })
     }
 
-    /// Counts an attempt, and returns its fate.
+    /// Counts an attempt, and returns the action for the next scripted fault.
     async fn next_action(&self, op_id: Option<&[u8]>, is_retry: bool) -> ProxyAction {
         let fault = {
             let mut script = self.script.lock().unwrap();
@@ -205,7 +205,7 @@ impl FaultProxy {
         client.write_all(&response.encode()).await.ok()
     }
 
-    /// Each operation of a batch has a fate of its own, as it has over QUIC.
+    /// Relays an HTTP batch. As over QUIC, each operation gets its own scripted fault.
     async fn relay_batch(&self, mut request: HttpMessage, node: SocketAddr) -> Option<HttpMessage> {
         let mut batch: Value = serde_json::from_slice(&request.body).unwrap();
         let operations = batch["operations"].as_array_mut()?;
@@ -264,7 +264,7 @@ fn http_status(error: &Value) -> u16 {
     }
 }
 
-/// A request or an answer of HTTP/1.1.
+/// An HTTP/1.1 request or response.
 struct HttpMessage {
     head: Vec<String>,
     body: Vec<u8>,

@@ -1,4 +1,4 @@
-//! The driver of the Rust library. It does what `driver.py` and `driver.mjs` in `tests/conformance` do.
+//! The conformance driver for the Rust library, like `driver.py` and `driver.mjs` in `tests/conformance`.
 
 use std::{
     collections::BTreeMap,
@@ -26,11 +26,11 @@ pub(super) struct RustDriver {
     background_call: Option<JoinHandle<Value>>,
 }
 
-/// The client of one `connect` step, and what it holds.
+/// The client created by one `connect` step, with its current lock and feed.
 struct ClientState {
     profile: Profile,
     settings: StepArgs,
-    /// The first call connects, as it does in the other libraries.
+    /// Connected lazily on the first call, as in the other libraries.
     client: OnceCell<Client>,
     lock: Mutex<Option<LockGuard>>,
     feed: Mutex<Option<Feed>>,

@@ -1,4 +1,4 @@
-//! Clients that keep connections open, stop within a request, or close before the answer.
+//! Clients that hold connections open, stall in mid-request, or disconnect before the response.
 
 use std::{io::Write as _, net::TcpStream};
 
@@ -39,7 +39,7 @@ fn unfinished_uploads_do_not_block_other_clients() {
     // With all connections in use, monitoring still works, and data requests get an error.
     let mut rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
     let rejected = wait_until("all connections are busy", || {
-        // The connection of the last request may have counted for a moment after its answer.
+        // Add another upload: the previous request's connection may briefly have occupied its slot.
         rest.extend(many(1, ""));
         Some(web.get("/kv/default/k", &[])).filter(|response| response.status != 200)
     });
@@ -58,7 +58,7 @@ fn write_is_not_executed_if_client_already_disconnected() {
     let kept = other.put("/kv/default/kept", b"v", &[]);
     let seen = kept.header("x-quorate-context").unwrap();
     dev.node("pause", 1);
-    // The request and the end of the connection reach the node at the same time.
+    // The node is paused, so it sees each request and its disconnect at the same time.
     let leave = |method: &str, path: &str, headers: &[(&str, &str)], body: &str| {
         let head = web.request_head(method, path, headers, None);
         let mut stream = web.connect();

@@ -1,4 +1,4 @@
-//! Thousands of connections and waiters, and what clients get beyond the limits and at a stop.
+//! Thousands of connections and waiters, and the errors that clients get at the limits and during shutdown.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -12,7 +12,7 @@ use quorate_harness::{
     wait_until,
 };
 
-/// The limits of a node with 1,024 files.
+/// The connection and waiter limits of a node that may open 1,024 files.
 pub(super) const CONNECTIONS_MAX: usize = 294;
 pub(super) const WAITERS_MAX: usize = 276;
 
@@ -111,7 +111,7 @@ fn ten_thousand_long_polls_wake_together() {
         assert_eq!(waiter.receive().body, b"on");
     }
 
-    // The connections are idle now, and count against no limit of work.
+    // The waiters' connections are now idle, so they no longer count towards the limits on active requests.
     let events = [("Accept", "text/event-stream")];
     let mut streams = open(count / 25, "/feed/default?timeout=1m", &events);
     for stream in &mut streams {

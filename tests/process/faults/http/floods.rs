@@ -1,5 +1,5 @@
-//! Unauthenticated clients and single users flood a node from the address of their victim, who is still
-//! served.
+//! Unauthenticated clients and individual users flood a node. Another user at the same IP address must still
+//! be served.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -18,7 +18,7 @@ fn attacker(dev: &DevCluster) -> HttpClient {
     HttpClient::new(dev, 1).with_token(made.json["token"].as_str().unwrap())
 }
 
-/// Returns a Redis connection, or `None` if the node refuses it.
+/// Returns a Redis connection, or `None` if the node rejects it.
 fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
@@ -122,7 +122,7 @@ fn slow_senders_and_readers_block_only_their_own_user() {
     let mut slow = Vec::new();
     let mut begin = |request: &[u8]| {
         let mut stream = attacker.connect();
-        // The node may refuse a request before it has read all of it.
+        // Ignore errors: the node may reject a request before reading all of it.
         let _ = stream.write_all(request);
         slow.push(stream);
     };
@@ -141,13 +141,13 @@ fn slow_senders_and_readers_block_only_their_own_user() {
 
     let is_rejected = || attacker.get("/kv/default/large", &[]).status == 503;
     let reads = attacker.request_head("GET", path, &[], None).repeat(20);
-    wait_until("the attacker has filled the memory for answers", || {
+    wait_until("the attacker has filled the memory for responses", || {
         (0..4).for_each(|_| begin(reads.as_bytes()));
         is_rejected()
     });
     assert!(victim.get(path, &[]).body == value);
 
-    // A read with a long timeout outlasts a later one with the default timeout.
+    // A read with a long timeout keeps waiting for memory after a later, default-timeout read is rejected.
     let mut patient = KeepAlive::send_get(&attacker, "/kv/default/large?timeout=10m", &[]);
     wait_until("a later read is rejected", || {
         begin(reads.as_bytes());

@@ -1,4 +1,4 @@
-//! A node whose disk stops answering reads goes on serving its clients, and says that it is not ready.
+//! A node whose disk reads hang keeps serving its clients, but reports that it is not ready.
 
 use std::{fs, process::Command};
 
@@ -27,12 +27,12 @@ fn restart_with_faulty_disk(dev: &DevCluster) {
         .env("HANGS_WHILE", dev.path("hangs"))
         .env("FAILS_WHILE", dev.path("fails"));
     assert!(start.output().unwrap().status.success());
-    // The compaction writes new files, of which no block is cached.
+    // Compaction writes new files, whose blocks are not cached yet.
     dev.ok(&["compact"]);
 }
 
-/// Injects `fault` (`hangs` or `fails`) into n1's disk. `read` reads keys, and returns whether it met the
-/// fault.
+/// Injects `fault` (`hangs` or `fails`) into n1's disk. The closure `read` reads keys, and returns whether
+/// the fault affected it.
 ///
 /// The keys share one block. If a background scan caches it between the compaction and the fault, no read
 /// needs the disk, so the preparation is repeated.
@@ -95,7 +95,7 @@ fn hanging_disk_fails_readiness_but_node_still_serves_and_stops() {
 }
 
 on_each_engine!(transient_read_error_is_retried_and_not_counted_as_corruption);
-/// Recovery would replace a record that counts as damaged, and other replicas may have older copies.
+/// If the record were marked corrupt, recovery could replace it with an older copy from another replica.
 fn transient_read_error_is_retried_and_not_counted_as_corruption(engine: &str) {
     let dev = DevCluster::with_engine(1, engine);
     let http = HttpClient::new(&dev, 1);

@@ -9,7 +9,7 @@ use std::{
 
 use quorate_harness::{DevCluster, quorate_bench, signal, words};
 
-/// Returns a comparison that uses the directory of `dev`, and its HTTP ports.
+/// Returns a `quorate-bench peers` command that uses the directory and the HTTP ports of `dev`.
 fn bench_peers(dev: &DevCluster, line: &str) -> Command {
     let port = dev.ports.http(1).port();
     let mut command = dev.program(quorate_bench());

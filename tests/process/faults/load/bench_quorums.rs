@@ -5,7 +5,7 @@ use std::{fs, process::Stdio};
 use quorate_harness::{DevCluster, quorate_bench, signal, wait_until, words};
 use serde_json::Value;
 
-/// Runs a measurement, and returns its rows. No strict quorums that overlap may have read stale data.
+/// Runs `quorate-bench quorums` and returns its rows. Panics if overlapping strict quorums read stale data.
 fn measure(dev: &DevCluster, more: &[&str]) -> Result<Vec<Value>, String> {
     let line = words("quorums --duration 12s --rate 15 --json - --report q.html");
     let output = dev.bench(&[&line[..], more].concat());
@@ -39,7 +39,7 @@ fn replication_delay_causes_stale_reads_unless_quorums_overlap() {
         .unwrap();
     assert!(up.status.success(), "{up:?}");
     dev.wait_until_settled();
-    // A stall of the machine can hide the delay or add to it, so each bound may come from another run.
+    // A machine stall can hide or lengthen the delay, so the two conditions may be met in different runs.
     let (mut was_stale, mut was_fresh) = (false, false);
     wait_until("reads are stale after 30 ms, and fresh after 500", || {
         let rows = measure(&dev, &[])?;
@@ -75,7 +75,7 @@ fn killed_node_fails_only_quorums_that_need_it() {
     wait_until_bucket_is_dropped(&dev);
 }
 
-/// The first node of the profile never learns of the scratch bucket.
+/// The profile's first node is partitioned, so it never sees the scratch bucket.
 #[test]
 fn scratch_bucket_is_dropped_despite_partitioned_node() {
     let dev = DevCluster::start();

@@ -1,5 +1,5 @@
-//! Members join and leave repeatedly under load. In one test, the moving members are also killed
-//! with `kill -9`. No acknowledged write may be lost, and a planned change may fail no request.
+//! Members join and leave repeatedly under load. One test also kills those members with `kill -9`. No
+//! acknowledged write may be lost, and without kills no request may fail.
 //!
 //! Each test runs one round. Set `QUORATE_CHURN_ROUNDS` for more.
 
@@ -16,7 +16,7 @@ use rand_pcg::Pcg64Mcg;
 use serde_json::Value;
 
 const NODES: u16 = 5;
-/// The tests run one at a time: five nodes and their load are enough for a small machine.
+/// Serializes these tests, because five nodes under load saturate a small machine.
 static SERIAL_TEST_LOCK: Mutex<()> = Mutex::new(());
 
 fn rounds() -> u64 {
@@ -50,7 +50,7 @@ fn is_stable(dev: &DevCluster) -> bool {
     retry(dev, "ring transfers")["state"] == "stable"
 }
 
-/// Lets two members leave or join. Returns when the ring is stable and the cleanup is done.
+/// Makes two members leave or join, and runs `meanwhile`. Returns after the ring change and its cleanup.
 fn change_members(dev: &DevCluster, verb: &str, pair: [u16; 2], mut meanwhile: impl FnMut()) {
     let before = retry(dev, "ring show")["nodes"].clone();
     // The outcome of a commit may be unknown. Repeat it only if the ring has not changed.

@@ -1,4 +1,4 @@
-//! A node stays within its setting `memory`, however much its clients ask for at once.
+//! A node stays within its `memory` setting, however much data clients request concurrently.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 const BUDGET: usize = 512 << 20;
 
-/// Gives a stopped node of `dev` another budget.
+/// Changes the `memory` setting of a stopped node.
 fn set_memory(dev: &DevCluster, number: u16, value: &str) {
     let path = dev.path(&format!("node{number}/node.toml"));
     let text = fs::read_to_string(&path).unwrap();
@@ -40,8 +40,8 @@ async fn large_value_burst_stays_within_memory_budget() {
         };
         wait_until_async("a value is stored", put).await;
     }
-    // Absent keys come first, so the node expects small answers when it is asked for 2 GB at once.
-    // It may refuse any of these requests.
+    // Read absent keys first, so that the node underestimates the response sizes when 2 GB are requested
+    // concurrently. The node may reject any of these requests.
     for (prefix, count, writes) in [
         ("absent", 300, false),
         ("", 2_000, false),
@@ -78,7 +78,7 @@ async fn large_value_burst_stays_within_memory_budget() {
     assert_eq!(got.siblings[0].value, value);
 }
 
-/// Starts one node with the smallest budget, which is that of `dev`.
+/// Starts one node with the minimum memory budget, which `quorate dev` uses by default.
 fn smallest_node() -> DevCluster {
     let dev = DevCluster::with_nodes(1);
     dev.retry(&["put", "default", "ready", "yes"]);
@@ -109,7 +109,7 @@ fn get(key: &str) -> Request {
     })
 }
 
-/// Writes and reads large values on a new connection, which repeats no request.
+/// Writes and reads large values on a new raw connection, so that no retry can hide a rejection.
 async fn assert_serves_large_values(dev: &DevCluster, prefix: &str) {
     let mut client = frame_client(dev).await;
     for number in 0..3 {
@@ -122,7 +122,7 @@ async fn assert_serves_large_values(dev: &DevCluster, prefix: &str) {
     }
 }
 
-/// Sends commands, and returns the connection with the first line of each of the first `replies`.
+/// Sends Redis commands. Returns the connection and the first `replies` lines of the replies.
 fn send_redis(dev: &DevCluster, commands: &str, replies: usize) -> (TcpStream, Vec<String>) {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     let all = format!("AUTH {}\r\n{commands}", dev.token());
@@ -151,7 +151,7 @@ async fn slow_sender_leaves_memory_for_other_connections() {
         streams.push(send);
         rejections.spawn(async move { receive.read_chunk(1 << 10, true).await.unwrap().unwrap() });
     }
-    // Only two of the requests get memory.
+    // Only two of the requests get memory, and the other six are rejected.
     for _ in 2..streams.len() {
         let response = rejections.join_next().await.unwrap().unwrap().bytes;
         let limit = Limit::RequestBytesInFlight.to_string();
@@ -160,7 +160,7 @@ async fn slow_sender_leaves_memory_for_other_connections() {
     assert_serves_large_values(&dev, "quic").await;
     slow.connection.close(0_u8.into(), b"");
 
-    // Each command of a transaction counts once, and all of them may take half of the memory.
+    // Queued commands are charged once each, and a transaction may use up to half of the request memory.
     let set = redis_set(1_000_000);
     let open = format!("MULTI\r\n{}", set.repeat(8));
     let (mut slow, replies) = send_redis(&dev, &open, 9);
@@ -180,7 +180,7 @@ async fn stalled_reader_leaves_memory_for_other_connections() {
     let client = dev.client().await;
     let stored = client.put("default", "large", vec![7; 1_000_000]);
     stored.send().await.unwrap();
-    // Absent keys come first, so the node expects small answers.
+    // Read absent keys first, so that the node underestimates the response sizes.
     let mut stalled = frame_client(&dev).await;
     for _ in 0..200 {
         stalled.call(&get("absent")).await;

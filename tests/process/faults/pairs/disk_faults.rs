@@ -19,15 +19,15 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// True if the fault strikes a running node and destroys nothing. Files are corrupted while their node
-    /// is stopped, because its caches would hide the fault.
+    /// Whether the fault exhausts space or inodes, and so is injected into a running node. The other faults
+    /// are injected while the node is stopped, because its caches would hide them.
     pub(super) const fn is_exhaustion(self) -> bool {
         matches!(self, Self::NoSpace | Self::NoInodes)
     }
 }
 
 const LARGE_TMPFS_OPTIONS: &str = "size=4g,nr_inodes=100000";
-/// Smaller files hold only the node's own state.
+/// The minimum size of a table file to corrupt. Smaller files hold only the node's metadata.
 const TABLE_BYTES_MIN: u64 = 30_000;
 
 pub(super) struct FaultyDisk<'a> {
@@ -79,7 +79,7 @@ impl<'a> FaultyDisk<'a> {
         self.dev.path(&format!("node{}/{name}", self.number))
     }
 
-    /// Injects the fault. The loss of the newest table could uncover the older values below it.
+    /// Injects the fault. `hits_newest` selects the newest table file, whose loss could expose older values.
     pub(super) fn inject(&mut self, hits_newest: bool) {
         let table = || {
             let mut all = sstables(self.dev, self.number);
@@ -101,7 +101,7 @@ impl<'a> FaultyDisk<'a> {
             }
             Fault::MissingTable => fs::remove_file(table()).unwrap(),
             Fault::ReadError => {
-                // The link keeps a later file from getting the same inode.
+                // The hard link prevents a later file from reusing the inode.
                 fs::hard_link(table(), self.path("bad-file")).unwrap();
                 fs::write(self.path("disk.c"), include_str!("bad_sector.c")).unwrap();
                 let mut cc = Command::new("cc");
@@ -118,7 +118,7 @@ impl<'a> FaultyDisk<'a> {
         }
     }
 
-    /// Starts the node, and waits until it is ready or has said that its store does not open.
+    /// Starts the node, and waits until it is ready or logs that its store cannot be opened.
     pub(super) fn start(&mut self) {
         let number = self.number;
         if self.namespace.is_some() {
@@ -157,7 +157,7 @@ impl<'a> FaultyDisk<'a> {
         found["message"].as_str().map(str::to_owned)
     }
 
-    /// True if there is evidence that the node has met the fault.
+    /// Whether the node's files, log or status show that it has encountered the fault.
     pub(super) fn has_hit_fault(&self, status: &serde_json::Value) -> bool {
         if !self.fault.is_exhaustion() {
             return self.path("data/engine.damaged-1").exists()
@@ -175,13 +175,13 @@ impl<'a> FaultyDisk<'a> {
         ));
     }
 
-    /// Gives up a store that does not open, if `cluster status` names that remedy.
+    /// Abandons an unopenable store, if `cluster status` advises that.
     pub(super) fn abandon_if_advised(&self, status: &serde_json::Value) {
         if let Some(advice) = self.condition(status, "store_unopenable")
             && !self.has_abandoned_store()
         {
             assert!(advice.contains("engine/ABANDON"), "{advice}");
-            // The node may just have moved the directory away.
+            // Ignore errors: the node may just have moved the directory aside.
             let _ = fs::write(self.path("data/engine/ABANDON"), "");
         }
     }

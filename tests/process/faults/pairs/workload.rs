@@ -1,4 +1,4 @@
-//! The keys of a case, and the values that a read of each may return.
+//! The workload of the fault-pair tests, which tracks the values that a read of each key may return.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use quorate_harness::{DevCluster, wait_until, words};
 use tokio::runtime::Runtime;
 
 const KEYS: usize = 48;
-/// Unavailable keys time out together, but more requests than this could overload a slow machine.
+/// Concurrent requests, so that the timeouts of unavailable keys overlap. More could overload a slow machine.
 const CONCURRENCY: usize = 8;
 
 /// Whether requests may fail. Wrong values are never allowed.
@@ -20,7 +20,7 @@ pub(super) enum Availability {
 struct TrackedKey {
     number: usize,
     timeout: Duration,
-    /// The round of the last acknowledged write, and of later ones that failed. `None` is a delete.
+    /// The rounds a read may return: the last acknowledged write and later failed ones. `None` is a delete.
     allowed_rounds: Vec<Option<usize>>,
 }
 
@@ -33,7 +33,7 @@ impl TrackedKey {
         if self.is_strong() { "strong" } else { "plain" }
     }
 
-    /// Returns incompressible bytes. Large values are stored in several pieces.
+    /// Returns incompressible bytes. Every 23rd key has a value large enough to be stored in chunks.
     fn value(&self, round: usize) -> Vec<u8> {
         let mut value = vec![
             0;
@@ -140,12 +140,12 @@ impl Workload {
         });
     }
 
-    /// Reads every key from that many replicas.
+    /// Reads every key from `replicas` replicas, and checks its value.
     pub(super) fn check(&mut self, replicas: u8, availability: Availability) {
         self.check_with(&self.client.clone(), replicas, availability);
     }
 
-    /// Reads a node's own copies, where no other replica can hide a stale value. They must have converged.
+    /// Reads a node's copies with r=1, so that no other replica hides a stale value. Call after convergence.
     pub(super) fn check_node(&mut self, dev: &DevCluster, number: u16) {
         let builder = Client::builder(&dev.profile()).pin(dev.address(number));
         if let Ok(client) = self.runtime.block_on(builder.connect()) {

@@ -1,4 +1,4 @@
-//! Changes the ttl of the counters, and follows the ends that their increments get.
+//! Changes the TTL of the counter bucket, and tracks the expiry time assigned to each increment.
 
 use quorate_core::{
     cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::WindowEnd,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl World {
-    /// Sometimes lets the operator give the counters another ttl.
+    /// Occasionally changes the TTL of the counter bucket.
     pub(super) fn change_counter_ttl(&mut self) {
         if self.options.data.counter_ttl_changes && self.counters.rng.chance(6_000) {
             let options = BucketOptions {
@@ -29,12 +29,12 @@ impl World {
         }
     }
 
-    /// Returns what a correct clock shows at a simulated time, in unix milliseconds.
+    /// Converts a simulated time to the reading of a correct wall clock, in Unix milliseconds.
     pub(crate) const fn true_ms(&self, at: u64) -> u64 {
         unix_ms(at).saturating_add_signed(self.options.wall_shift_ms)
     }
 
-    /// Checks the end that a node has given an increment, if the event is about one.
+    /// If the event reports an applied increment, checks the expiry time that the node assigned to it.
     pub(crate) fn check_increment_expiry(&mut self, node: usize, machine: &Node, event: &Event) {
         if matches!(event, Event::RingChanged { .. }) {
             self.counters.adopted_at.insert(node, self.now);
@@ -54,7 +54,7 @@ impl World {
             return;
         };
         let began = operation.began;
-        // A node that has learnt a configuration since may have used the ttl of any earlier one.
+        // If the node's configuration changed during the operation, it may have used any earlier TTL.
         let has_learnt = self.counters.adopted_at.get(&node) >= Some(&began);
         let earlier = self.rings.since(0).filter(|_| has_learnt);
         let ttls_ms = earlier
@@ -80,7 +80,7 @@ impl World {
         self.record_check(result);
     }
 
-    /// Waits until every increment with a ttl has expired.
+    /// Waits until every increment with a TTL has expired.
     pub(super) fn await_counter_expiry(&mut self) {
         let increments = self.counters.counters.iter().flatten();
         let ends = increments.flat_map(|increment| &increment.expiries);

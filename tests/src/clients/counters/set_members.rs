@@ -1,6 +1,6 @@
-//! Clients of one set. They add and renew its members, put values there, and remove what they have read.
+//! Clients of one set. They add, renew and overwrite its members, and remove members that they have read.
 //!
-//! Each member is used only for a short time. Otherwise new adds would hide that a removed one is back.
+//! Each member is used only briefly, because later adds would mask the resurrection of a removed member.
 
 use bytes::Bytes;
 use quorate_core::{model::versions::RECENT_MIN, storage::RecordKey};
@@ -17,9 +17,9 @@ use crate::{
 
 /// The key of the set.
 pub(crate) const SET_KEY: &str = "set";
-/// A member gets so few writes that its replicas must remember all their ids, and those of its removes.
+/// The most writes per member: few enough that replicas retain all operation ids, including those of removes.
 const WRITES_MAX: usize = RECENT_MIN / 2;
-/// Renewed values expire after this time, in unix milliseconds, which no run reaches.
+/// Renewed values expire after this time, in Unix milliseconds, which no run reaches.
 const FAR_FUTURE_MS: u64 = 1 << 43;
 
 /// A read of a member, whose context a remove may use.
@@ -32,7 +32,7 @@ pub(super) struct MemberRead {
     seen_writes: Vec<usize>,
 }
 
-/// What the clients know of the set.
+/// The history of each set member, and the members in use.
 #[derive(Debug)]
 pub(crate) struct SetMembers {
     all: Vec<MemberHistory>,
@@ -62,14 +62,14 @@ impl SetMembers {
         self.all.get_mut(number).filter(|_| key == SET_KEY)
     }
 
-    /// Records the operation id of a write, if that is to a member.
+    /// Records the operation id if the action writes a set member.
     pub(super) fn record_op_id(&mut self, action: &CounterAction, op_id: &Bytes) {
         if let CounterAction::Add(member, number) = *action {
             self.all[member].writes[number].op_id = op_id.clone();
         }
     }
 
-    /// Records that a node has applied an operation to a record, which may be a member.
+    /// Records that a node has applied an operation. Ignores records that are not set members.
     pub(crate) fn record_applied(&mut self, key: &RecordKey, op_id: u128) {
         for added in self
             .member_for(key)
@@ -80,7 +80,7 @@ impl SetMembers {
         }
     }
 
-    /// Records that a node has collected the tombstone of a record, which may be a member.
+    /// Records that a node has purged a tombstone. Ignores records that are not set members.
     pub(crate) fn record_purge(&mut self, key: &RecordKey, now: u64) {
         if let Some(member) = self.member_for(key) {
             member.purged_at = now;
@@ -131,9 +131,9 @@ impl World {
         let clients = &mut self.counters;
         let member = clients.members.in_use[position];
         let number = clients.members.all[member].writes.len();
-        // Renewals both lengthen and shorten a life.
+        // Randomize the expiry, so that renewals both extend and shorten the TTL.
         let end_ms = FAR_FUTURE_MS + (clients.rng.index(100) * WRITES_MAX + number) as u64;
-        // Some members are only added, so that they gather many adds. Some mostly have a value.
+        // A third of the members get only adds, which accumulate. Another third get mostly puts and renewals.
         let (effect, value, update) = match (member % 3, clients.rng.below(20)) {
             (1, 0) | (2, 0..6) => (WriteEffect::Value, "value", UpdateKind::Set),
             (1, 1..7) | (2, 6..19) => (WriteEffect::Expiry(end_ms), "", UpdateKind::Renew),
@@ -187,7 +187,7 @@ impl World {
         (CounterAction::Remove(read), Request::Delete(delete))
     }
 
-    /// Checks a read of a member, which must reflect what was established before `reflects_until`.
+    /// Checks a read of a member. It must reflect all quorum-acknowledged writes before `reflects_until`.
     pub(super) fn check_member_read(
         &mut self,
         member: usize,

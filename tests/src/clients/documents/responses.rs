@@ -1,4 +1,4 @@
-//! Shows the oracle each document that a node hands out: to a get, a write, a query or a feed.
+//! Passes every document returned by a get, write, query or feed to the document oracle.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{
 };
 
 impl DocumentClients {
-    /// Checks one document of an answer, and keeps its context for a later write.
+    /// Checks one document of a response, and saves its context for a later write.
     fn check(
         &mut self,
         document: usize,
@@ -80,7 +80,7 @@ impl DocumentClients {
         Ok((document, view))
     }
 
-    /// Checks the items of the collection that `document` is in, and its gaps.
+    /// Checks a page of the collection that contains `document`, including the items that it omits.
     fn check_collection(
         &mut self,
         document: usize,
@@ -100,7 +100,7 @@ impl DocumentClients {
         Ok(())
     }
 
-    /// Checks that the index finds the documents that show a term, and none that has it only as a conflict.
+    /// Checks that an index query returns exactly the documents whose winning value is `term`.
     fn check_index_hits(
         &mut self,
         term: usize,
@@ -148,16 +148,16 @@ impl DocumentClients {
                 "a coordinator lacks what a context has seen",
             )
         } else {
-            // The oracles of availability and of dates have judged these.
+            // The availability and timestamp oracles have already validated these errors.
             matches!(error.code.exit_code(), 4 | 5) || error.limit == Some(Limit::FutureDate)
         };
-        let detail = || format!("document {document}: {action:?} was answered {error}");
+        let detail = || format!("document {document}: {action:?} returned {error}");
         is_expected
             .then_some(())
             .ok_or_else(|| Violation::new(GUARANTEE, now, detail()))
     }
 
-    /// Describes a document whose last state a consumer of the feed lacks, conflicts included.
+    /// Describes a document whose final state, including conflicts, differs from a feed consumer's copy.
     pub(crate) fn mirror_difference(&self, consumer: &Consumer) -> Option<String> {
         self.final_states
             .iter()
@@ -177,7 +177,7 @@ impl DocumentClients {
 }
 
 impl World {
-    /// Checks the answer to an operation on documents, which speaks for these `sites`.
+    /// Checks the response to a document operation. `sites` is the bitmask of sites that its quorum covers.
     pub(crate) fn check_document(
         &mut self,
         op: usize,
@@ -234,7 +234,7 @@ impl World {
                 self.documents.check_index_hits(term, page, reader)?;
             }
             _ => {
-                let detail = format!("{action:?} was answered {response:?}");
+                let detail = format!("{action:?} returned {response:?}");
                 return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
@@ -252,7 +252,7 @@ impl World {
             .try_for_each(|item| self.documents.check_item(item, reader).map(drop))
     }
 
-    /// After all faults have ended: waits until each ttl is over, and reads each document from all replicas.
+    /// After the faults: waits for all TTLs to expire, and reads each document from all replicas.
     pub(crate) fn read_documents(&mut self) -> CheckResult {
         if let Some(end) = self
             .documents
@@ -270,8 +270,8 @@ impl World {
         )
     }
 
-    /// Once all replicas agree: each acknowledged write is owed, two nodes must show the same documents,
-    /// and the index must find them.
+    /// Checks after convergence that every acknowledged write is reflected, that two reads of each document
+    /// agree, and that the index finds the documents.
     pub(crate) fn check_final_documents(&mut self) -> CheckResult {
         self.documents.final_states = Some(BTreeMap::new());
         self.read_documents()?;
@@ -289,7 +289,7 @@ impl World {
         )
     }
 
-    /// Sends one read after the other, each until it succeeds.
+    /// Runs the reads sequentially, retrying each for up to 30 seconds.
     fn finish_document_reads(&mut self, reads: Vec<(usize, DocumentAction)>) -> CheckResult {
         for (document, action) in reads {
             let first = self.documents.operations.len();

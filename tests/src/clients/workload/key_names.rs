@@ -1,4 +1,4 @@
-//! Chooses the keys of a workload so that they meet in the store and in Merkle trees.
+//! Chooses workload keys that share prefixes in the store or leaves in the Merkle tree.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ pub(super) fn shared_leaves_first(keys: &mut [Bytes], bucket: &str) {
     });
 }
 
-/// Returns the stored name of an item. Sort keys are all short strings of the lowest, a middle and the
-/// highest byte, so many are prefixes of others, and so are the keys.
+/// Returns the encoded key and sort key of an item. Sort keys enumerate the strings over 0x00, `c` and 0xff,
+/// so many are prefixes of others. The same holds for the keys.
 pub(super) fn item_name(number: usize, collections: usize) -> Bytes {
     let mut rest = number / collections;
     let mut sort = Vec::new();

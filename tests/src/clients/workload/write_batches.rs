@@ -1,4 +1,4 @@
-//! Chooses the writes of pages, and the operations that race with them.
+//! Generates the writes of batches, and the operations that race with them.
 
 use quorate_wire::Condition;
 
@@ -9,13 +9,13 @@ use crate::{
 };
 
 impl Workload {
-    /// Returns a key that has been reserved for a page, and lets all clients use it.
+    /// Takes an unused key that was reserved for batches, and makes it available to all clients.
     pub(crate) fn take_reserved_key(&mut self) -> Option<u32> {
         self.options.batch_keys = self.options.batch_keys.checked_sub(1)?;
         u32::try_from(self.options.keys - self.options.batch_keys - 1).ok()
     }
 
-    /// Returns a put like that of an import, to `key` or else to any key.
+    /// Returns a put as `quorate import` would send it, for `key` or else a random key.
     pub(crate) fn import_put(
         &mut self,
         now: u64,

@@ -1,31 +1,31 @@
-//! Takes answers and writes apart into paths, which are JSON pointers. A *leaf* is a value that is no object.
+//! Flattens documents and writes into JSON pointer paths. A *leaf* is any value other than an object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_wire::{Conflicts, Version};
 use serde_json::Value;
 
-/// The contents of an answer.
+/// The flattened document of a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fields {
     /// The document; null if there is none.
     pub(crate) json: Value,
-    /// The writes that have a leaf at each path: the shown one first, then the conflicts.
+    /// The writes that have a leaf at each path: the winner first, then the conflicts.
     pub(super) leaves: BTreeMap<String, Vec<usize>>,
     /// The paths of the empty objects.
     pub(super) empty_objects: Vec<String>,
 }
 
-/// What a write does to the values that it has seen.
+/// The paths that a write sets and removes.
 #[derive(Debug, Default)]
 pub(crate) struct FieldChanges {
-    /// Where it writes leaves.
+    /// The paths at which the write sets leaves.
     pub(super) leaves: Vec<String>,
-    /// Where it writes objects, which replace leaves.
+    /// The paths at which the write sets objects, replacing any leaves there.
     pub(super) objects: Vec<String>,
-    /// It takes everything at and below these paths.
+    /// The write removes all values that it has seen at and below these paths.
     cleared: Vec<String>,
-    /// The objects that a put has read already. The leaves in their conflicts may stay.
+    /// The objects that already existed in the read behind a put. Leaves that conflict with them may remain.
     unchanged: Vec<String>,
 }
 
@@ -47,13 +47,13 @@ fn is_within(path: &str, outer: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Returns the write of a leaf, which is its number or an array of it.
+/// Returns the index of the write that set a leaf, which has the form `index` or `[index]`.
 fn write_of(leaf: &Value) -> Option<usize> {
     leaf.get(0).unwrap_or(leaf).as_u64()?.try_into().ok()
 }
 
 impl Fields {
-    /// Reads the siblings of an answer; none if they are not one well-formed document, or no value.
+    /// Parses a response's siblings. Returns `None` unless they are empty, a tombstone or one valid document.
     pub(crate) fn of(siblings: &[Version]) -> Option<Self> {
         match siblings {
             [] => Some(Self::default()),
@@ -112,7 +112,7 @@ impl Fields {
             .is_some_and(|writes| writes.contains(&write))
     }
 
-    /// Looks for two writes of which each hides a value of the other.
+    /// Finds two writes that each win a conflict against the other.
     pub(super) fn mixed_winners(&self) -> Option<String> {
         let pairs: BTreeSet<_> = self
             .values()
@@ -126,7 +126,7 @@ impl Fields {
 }
 
 impl FieldChanges {
-    /// Returns what a merge patch does. Null stands for a delete.
+    /// Returns the changes of a merge patch. A null patch deletes the document.
     pub(crate) fn patch(patch: &Value) -> Self {
         let mut change = Self::default();
         for (path, value) in walk(patch) {
@@ -142,7 +142,7 @@ impl FieldChanges {
         change
     }
 
-    /// Returns what a put without a context does.
+    /// Returns the changes of a put without a context.
     pub(crate) fn put(document: &Value) -> Self {
         Self {
             cleared: vec![String::new()],
@@ -150,7 +150,7 @@ impl FieldChanges {
         }
     }
 
-    /// Returns what the put of a client does that has applied `patch` to the document that it has `read`.
+    /// Returns the changes of a read-modify-write that applies `patch` to the document `read`.
     pub(crate) fn edit(read: &Value, patch: &Value) -> Self {
         let objects = walk(read)
             .into_iter()
@@ -169,7 +169,7 @@ impl FieldChanges {
         self.cleared.iter().any(|outer| is_within(path, outer))
     }
 
-    /// Returns the leaves that it writes at, above or below `path`.
+    /// Returns the leaves that the write sets at, above or below `path`.
     pub(super) fn replacements_at(&self, path: &str) -> Vec<&str> {
         let leaves = self.leaves.iter().map(String::as_str);
         leaves

@@ -1,4 +1,4 @@
-//! The oracle accepts right answers, and names what is wrong with others.
+//! Tests that the document oracle accepts valid responses and diagnoses invalid ones.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ const READER: ReadInfo = ReadInfo {
     at: 101,
 };
 
-/// Returns strict patches, each of which has ended before the next began.
+/// Returns a history of patches with strict quorums, each acknowledged before the next begins.
 fn sequential_patches(patches: &[Value]) -> DocumentHistory {
     let write = |(patch, turn): (&Value, u64)| DocumentWrite {
         change: FieldChanges::patch(patch),
@@ -102,7 +102,7 @@ fn unacknowledged_patch_must_be_atomic() {
     rejects(&document, json!({"a": 1}), &[], "/b = 1 is lost");
     rejects(&document, json!({"a": 1, "b": 1, "c": 0}), &[], "is back");
     document.writes[1].unrejected_attempts = 0;
-    rejects(&document, json!({"a": 1, "b": 1}), &[], "refused");
+    rejects(&document, json!({"a": 1, "b": 1}), &[], "rejected");
 }
 
 #[test]

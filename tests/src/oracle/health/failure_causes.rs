@@ -1,7 +1,7 @@
 //! Decides whether a request may fail although enough nodes are healthy, and for how long.
 //!
-//! A lost message or a full queue explains one refusal. It does not explain that a node goes on refusing a
-//! key, so success must follow soon.
+//! A lost message or a full queue explains one rejection, but not a long series of rejections for one key. A
+//! success must therefore follow soon.
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
@@ -19,9 +19,9 @@ use crate::{
     },
 };
 
-/// A node must not refuse a key this often in a row, if that takes longer than `SETTLE_TIME`.
+/// This many consecutive rejections on one route are a violation, once they span `SETTLE_TIME`.
 const REJECTIONS_MAX: u32 = 8;
-/// A shorter timeout, in nanoseconds, may never suffice.
+/// Requests with a shorter timeout than this, in nanoseconds, may fail every time.
 const VIABLE_TIMEOUT_MIN: u64 = 500_000_000;
 
 const LINKS_BLOCKED: &str =
@@ -38,7 +38,7 @@ pub(super) enum FailureCause {
     Transient(&'static str),
 }
 
-/// The requests of which one must succeed soon: the reads, or the writes, of one key through one node.
+/// Groups the reads, or the writes, of one key through one node. Rejection streaks are counted per route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequestRoute {
     node: usize,
@@ -54,7 +54,7 @@ impl RequestRoute {
     }
 }
 
-/// The excused refusals since the last success on a route.
+/// The exempted rejections since the last success on a route.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RejectionStreak {
     since: u64,
@@ -62,7 +62,7 @@ pub(super) struct RejectionStreak {
 }
 
 impl World {
-    /// Returns what may have hindered a request to `node`, for a key with these owners.
+    /// Returns a legitimate reason, if any, why a request to `node` for a key with these owners may fail.
     pub(super) fn failure_cause(
         &self,
         node: usize,
@@ -146,8 +146,8 @@ impl World {
         let attempt = &waiting.attempt;
         let is_far = nodes.iter().any(|other| !self.is_same_site(node, *other))
             || self.network.has_slow_links();
-        // On a busy link that keeps the order, late messages follow each other, and every message waits for
-        // nearly the longest delay. What is left of it at this moment says little.
+        // On a busy ordered link, head-of-line blocking delays every message by nearly the maximum. The
+        // currently remaining delay underestimates that, so scale it up.
         let is_blocked = |owner: &&usize| {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.timeout < (4 * delay).min(2 * options.net.tail_max).max(delay)
@@ -170,7 +170,7 @@ impl World {
             .saturating_sub(attempt.timeout + DETECTION_TIME);
         let is_short =
             attempt.timeout < VIABLE_TIMEOUT_MIN || is_far && attempt.timeout < TIMEOUT_MIN;
-        // A short timeout does not explain a refusal that comes long before the deadline.
+        // A short timeout does not explain a rejection that comes long before the deadline.
         let reason = if is_short && waiting.deadline <= self.now + attempt.timeout / 2 {
             "the timeout is too short for the links"
         } else if is_majority_blocked {
@@ -183,7 +183,7 @@ impl World {
         Some(FailureCause::Persistent(reason))
     }
 
-    /// Excuses a refusal, unless success is overdue.
+    /// Exempts a rejection, unless transient causes have already produced too long a streak.
     pub(super) fn exempt_rejection(
         &mut self,
         guarantee: &'static str,
@@ -193,7 +193,7 @@ impl World {
     ) {
         let reason = match cause {
             FailureCause::Persistent(reason) => {
-                // The links are still blocked, so they explain the refusals so far too.
+                // The links are still blocked, so they explain the rejections so far too.
                 if [LINKS_BLOCKED, LINK_CONGESTED].contains(&reason) {
                     self.health.streaks.remove(&route);
                 }
@@ -215,8 +215,8 @@ impl World {
         self.record_check(Err(Violation::new(guarantee, self.now, detail)));
     }
 
-    /// Checks that a node answers a request for a set, a counter or a document if it reaches a healthy
-    /// majority of the owners. With sites, it must reach them all. `error` is the refusal, if there is one.
+    /// Checks that a request for a set, counter or document succeeds if its node reaches a healthy majority
+    /// of the owners, or all owners in a multi-site run. `error` is the rejection, if any.
     pub(super) fn check_majority_rejection(
         &mut self,
         node: usize,
@@ -233,7 +233,7 @@ impl World {
         let owners = self.owners_of_token(bucket, token);
         let id = ReplicaLocator::new(self.rings.newest()).bucket_id(bucket);
         let is_counter = bucket == COUNTER_BUCKET;
-        // The last reads of a run ask all replicas.
+        // The final reads of a run require all replicas.
         let needed = if self.options.sites.is_on() || !self.faults_on {
             owners.len()
         } else {
@@ -269,15 +269,16 @@ impl World {
             }
             return;
         };
-        // Such a delete is judged by the counter, not refused for want of nodes.
+        // This delete failed because of counter compaction, not because nodes were unavailable.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
         if is_counter && is_delete && error.cause == Some(Cause::CounterCompacted) {
             return exempt(
                 GUARANTEE,
-                "a fold has outdated the context of a repeated delete",
+                "compaction has outdated the context of a repeated delete",
             );
         }
-        // The quorum has answered, but the silent owner may still apply the write, so "no" would be wrong.
+        // The quorum rejected the write, but an unresponsive owner may still apply it: the outcome is
+        // unknown.
         let is_coordinator_unresponsive = error.code == ErrorCode::UnknownOutcome
             && matches!(
                 error.cause,
@@ -290,7 +291,7 @@ impl World {
             )
             && owners.iter().any(|owner| !healthy.contains(owner));
         if is_coordinator_unresponsive {
-            let reason = "a write does not fit its key, and its first coordinator is silent";
+            let reason = "a write is rejected, and its first coordinator is unresponsive";
             return self.exempt_rejection(GUARANTEE, route, FailureCause::Transient(reason), error);
         }
         if let Some(cause) = self.failure_cause(node, &owners, waiting) {
@@ -299,7 +300,7 @@ impl World {
         let name = &self.processes[node].name;
         let request = &waiting.attempt.request;
         let detail =
-            format!("{name} refused {request:?}, although enough owners are healthy: {error}");
+            format!("{name} rejected {request:?}, although enough owners are healthy: {error}");
         self.record_check(Err(Violation::new(GUARANTEE, self.now, detail)));
     }
 
@@ -309,7 +310,7 @@ impl World {
         is_one && self.options.sloppy && !self.options.sites.is_on()
     }
 
-    /// Returns how many of the `healthy` nodes can stand in for owners. None does for an owner that refuses.
+    /// Returns how many `healthy` nodes can act as fallbacks. Degraded but running owners get no fallback.
     fn fallbacks_among(&self, healthy: &[usize], owners: &[usize], since: u64) -> usize {
         let ring = &self.rings.newest().ring;
         let others = healthy.iter().filter(|node| {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl World {
-    /// Checks that a member refuses a page only with a reason. One other node that is away is no reason.
+    /// Checks that a member rejects a feed request only for a valid reason. One unreachable node is not one.
     pub(crate) fn check_feed_rejection(
         &mut self,
         node: usize,

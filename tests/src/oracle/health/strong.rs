@@ -20,15 +20,15 @@ use crate::{
     world::{World, key_layout::TOKEN_SEED, net::LinkFault},
 };
 
-/// The messages in sequence of a write that is forwarded, and runs both phases of Paxos.
+/// The number of sequential message hops in a forwarded write that runs both Paxos phases.
 const WRITE_HOPS: u64 = 6;
-/// Retransmissions must hide the loss of this many messages per million from every single request.
+/// The message loss rate, per million, up to which retransmissions must make every request succeed.
 const LOSS_TOLERATED: u32 = 10_000;
 
 const OLDER_RING: &str = "a node cannot learn of the ring in which it has a majority";
 
 impl World {
-    /// Checks that a node refuses a request for a strong key only if it lacks a healthy majority.
+    /// Checks that a node rejects a request for a strong key only if it lacks a healthy majority.
     pub(crate) fn check_strong_rejection(
         &mut self,
         node: usize,
@@ -58,7 +58,7 @@ impl World {
                 u64::from(!self.rings.is_stable() && self.must_serve_strong(node, key, began));
             return;
         };
-        // `check_op_id_date` judges whether the key may have forgotten the write.
+        // `check_op_id_date` validates rejections for expired operation ids.
         if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
             return;
         }
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// Returns what may have hindered a request that had a healthy majority. A ring change is no such cause.
+    /// Returns why a request may fail despite a healthy majority. A ring change is not a valid reason.
     fn strong_failure_cause(
         &self,
         node: usize,
@@ -133,8 +133,8 @@ impl World {
         )
     }
 
-    /// Returns whether `node` lacks a majority in the newest configuration that it or any node within its
-    /// reach has. It must refuse then, whatever the other side of a network partition has decided since.
+    /// Returns whether `node` lacks a majority in the newest configuration known to any node that it can
+    /// reach. It must then reject requests, whatever the other side of the partition has decided since.
     fn is_cut_off_in_an_older_ring(&self, node: usize, key: &Bytes, began: u64) -> bool {
         let since = began.saturating_sub(SETTLE_TIME);
         let reached = (0..self.processes.len()).filter(|other| {
@@ -171,7 +171,7 @@ impl World {
     /// Returns whether the key had a healthy majority of owners in each ring, under every configuration
     /// that a node may have followed since the request `began`.
     fn must_serve_strong(&self, node: usize, key: &Bytes, began: u64) -> bool {
-        // A node outside the ring becomes known through the member list, which one peer a second receives.
+        // Peers learn of a non-member through the member list, which is sent to one peer per second.
         let is_member = self
             .rings
             .newest()
@@ -214,9 +214,9 @@ impl World {
         healthy.iter().map(|at| self.processes[*at].id).collect()
     }
 
-    /// Returns whether a process has started, and could not reach a majority of all members since. It may
-    /// run on a restored directory, so it must not vote on keys that other sites have too. A founder does
-    /// not vote at all until such a majority has recorded its directory.
+    /// Returns whether a process cannot vote because it has reached no majority of members since it started.
+    /// Its directory might be a restored one, so it must not vote on multi-site keys. An initial member does
+    /// not vote at all until a majority has recorded its directory.
     fn cannot_register(&self, node: usize, since: u64) -> bool {
         let voters = &self.rings.newest().voters;
         let responds = |other: &usize| {

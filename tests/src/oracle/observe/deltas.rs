@@ -21,7 +21,7 @@ pub struct DeltaCounts {
 }
 
 impl DeltaCounts {
-    /// Counts a message if it brings a write to a replica, or refuses a delta.
+    /// Counts the records, deltas and `BaseMissing` rejections in a message.
     pub fn record(&mut self, message: &Message) {
         self.bulk_records += bulk_records(message);
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));

@@ -1,24 +1,24 @@
-//! Counts how many answers of replicas to reads carry full records, and how many only digests.
+//! Counts how many replica read responses carry full records, and how many only digests.
 
 use quorate_core::message::{Message, ReplicaState, fetch::FetchReply};
 
 use crate::world::trace::approx_bytes;
 
-/// Counts of the answers that replicas sent to the coordinators of reads.
+/// Counts of the responses that replicas sent to the coordinators of reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DigestCounts {
-    /// The number of answers with full records.
+    /// The number of responses with full records.
     pub full_records: u64,
     /// The number of digests, which are records without values.
     pub digest: u64,
-    /// The number of answers which say that the reader has the record.
+    /// The number of `NotModified` responses, sent when the coordinator already has the record.
     pub not_modified: u64,
-    /// The approximate size of all answers, in bytes.
+    /// The approximate size of all responses, in bytes.
     pub bytes: u64,
 }
 
 impl DigestCounts {
-    /// Counts a message if it answers a read.
+    /// Counts a message if it is a replica's response to a read.
     pub fn record(&mut self, message: &Message) {
         if let Message::Fetched {
             reply: FetchReply { state, digest, .. },

@@ -44,7 +44,7 @@ impl World {
             .iter()
             .position(|known| known == key);
         let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
-            let detail = format!("{key:?} was collected, which nobody wrote");
+            let detail = format!("{key:?} was purged, which nobody wrote");
             return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
         self.causality.allow_shrink(node, number);
@@ -72,8 +72,8 @@ impl World {
             self.surviving_dots.insert(number, kept);
             return;
         }
-        // A tombstone that lives shorter than a request takes operation ids with it that retries still need.
-        // Record that for the oracles. Real nodes refuse such a configuration.
+        // If `tombstone_age` is below the request timeout, the purge discards operation ids that retries
+        // still need. Record that for the oracles. Real nodes reject such a configuration.
         if self.options.limits.tombstone_age < self.options.workload.timeout {
             self.history.purged_at[index_of(number)] = self.now;
         }
@@ -126,7 +126,7 @@ impl World {
                 writes.find(|write| self.now - self.history.op(*write).started < age)
         {
             let detail = format!(
-                "{young:?} of key {} is collected before tombstone_age",
+                "{young:?} of key {} is purged before tombstone_age",
                 purge.key
             );
             return Err(Violation::new(gc::GUARANTEE, self.now, detail));
@@ -146,7 +146,7 @@ impl World {
                     purge.check_not_live_in(&record.version_set, &self.processes[node].name)
                 });
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
-            // about to be set aside: other nodes refuse their records.
+            // about to be set aside: other nodes reject their records.
             let outside = ring.member(self.processes[node].id).is_none();
             let is_old = outside || self.stale_dirs.contains(&node);
             let reason = "the value is outside the ring, or in an old directory";
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// Checks that no message in flight carries a garbage-collected version. Skips records whose GC epoch is
-    /// older, because nodes refuse those.
+    /// older, because nodes reject those.
     fn check_messages(&self, purge: &GcEvent<'_>, gc_epoch: GcEpoch) -> CheckResult {
         let mut messages: Vec<_> = self.batches.unsent().cloned().collect();
         for event in self.queue.events() {

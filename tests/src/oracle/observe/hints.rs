@@ -17,7 +17,7 @@ use crate::{
     world::World,
 };
 
-/// A replica counts as silent after this many nanoseconds without an answer.
+/// A replica counts as unresponsive after this many nanoseconds without a response.
 const UNRESPONSIVE_AFTER: u64 = 10_000_000;
 
 /// Counts of hints and fallbacks.
@@ -33,7 +33,7 @@ pub struct HintCounts {
     pub acks_with_hints: u64,
     /// Writes coordinated by a node that does not own the key.
     pub fallback_writes: u64,
-    /// Reads answered with the help of fallbacks.
+    /// Reads whose quorum included fallbacks.
     pub fallback_reads: u64,
 }
 
@@ -69,7 +69,7 @@ impl HintCounts {
 }
 
 impl World {
-    /// Records that a replica reports overload. A full disk is none, nor is one that is not registered.
+    /// Records that a replica reported overload. `DiskFull` and `Unregistered` do not count as overload.
     pub(crate) fn record_overload_reply(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Replicated {
             id,
@@ -84,8 +84,8 @@ impl World {
         }
     }
 
-    /// Checks that a node asks no fallback to replace a replica that it knows to be overloaded. It
-    /// may ask one if the replica does not answer when the write is sent again.
+    /// Checks that a node uses no fallback for a replica that it knows to be overloaded, unless the replica
+    /// does not respond when the write is resent.
     pub(crate) fn check_fallback_use(&mut self, node: usize, to: usize, message: &Message) {
         if let Message::Replicate { id, .. } = message {
             let copy = (node, *id, self.processes[to].id);
@@ -159,7 +159,7 @@ impl World {
             let meant = self.processes.iter().position(|p| p.id == owner);
             let mut covered = meant.is_some_and(covers);
             if self.rings.newest().removed.contains(&owner) {
-                // The hint of a member that was given up belongs to all its successors.
+                // A hint for a member that was removed as dead must reach all current owners.
                 let ring = &self.rings.newest().ring;
                 let owners = ring.owners(
                     quorate_ring::Token::new(hinted.token),
@@ -173,7 +173,7 @@ impl World {
                 || self.site_oracle.placement_changed
                 || self.rings.min_size_since(0) < self.options.replicas;
             if !covered && has_moved {
-                let reason = "the ring changes, and another node than the owner has the contents";
+                let reason = "the ring changes, and a different owner has the hint's writes";
                 covered = exempt_if(
                     (0..self.processes.len()).any(|other| {
                         ever_owners.contains(&self.layout.names[other]) && covers(other)

@@ -1,4 +1,4 @@
-//! Passes the inputs and outputs of each process to the oracles that compare them.
+//! Passes each process's inputs and outputs to the quorum, clock, timestamp and GC oracles.
 
 use quorate_core::{message::Message, node::Node};
 use quorate_ring::NodeId;
@@ -14,7 +14,7 @@ use crate::{
     world::World,
 };
 
-/// What these oracles remember about a node since its last start.
+/// The oracles' per-process state, which is reset when the node restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Observer {
     pub(in crate::oracle) coordinator: Coordinator,

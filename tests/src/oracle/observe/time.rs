@@ -1,4 +1,4 @@
-//! Passes timestamps and expiry times to the oracles: when values expire, and which count as expired.
+//! Passes timestamps and expiry times to the oracles.
 
 use quorate_core::{
     model::versions::HlcTimestamp,
@@ -35,7 +35,7 @@ impl World {
         self.history.ops[index.index()].timestamps.push(timestamp);
     }
 
-    /// Records the earliest and the latest time at which a newly minted value may expire.
+    /// Records the earliest and the latest time at which a newly written value may expire.
     pub(crate) fn record_expiry_window(&mut self, index: OpIndex) {
         let ttl = self.history.op(index).ttl_ms * MS;
         if ttl == 0 {
@@ -74,7 +74,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that an answer shows no value after its expiry, and hides none before.
+    /// Checks that a response shows no value after its expiry, and hides none before.
     pub(crate) fn check_expiry(
         &self,
         started: u64,

@@ -48,7 +48,7 @@ impl World {
                 if vector.as_ref().is_some_and(covers) || self.holds_write(node, index) {
                     continue;
                 }
-                // All old owners are sources, so a damaged one matters only if it had the only copy.
+                // All old owners are sources, so a corrupt one matters only if it had the only copy.
                 let lost = |node: usize, since| {
                     self.exempts_copy(transfers::GUARANTEE, node, op.key, since)
                 };

@@ -46,7 +46,7 @@ impl ser::Error for UnknownName {
     }
 }
 
-/// A serializer that writes nothing, and knows where it is.
+/// A serializer that produces no output, and checks each field and variant name against the release.
 #[derive(Clone, Copy, Default)]
 struct NameChecker {
     type_name: &'static str,

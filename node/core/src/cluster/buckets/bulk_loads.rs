@@ -1,14 +1,14 @@
-//! Bulk loads: a bucket serves one of several *contents*, each with a bucket id of its own.
+//! Bulk loads: a bucket serves one of several *generations*, each with its own bucket id.
 //!
-//! The others are hidden: those of an open load, and those that are kept for a rollback. They have the
-//! bucket's settings and tokens, so whatever goes by id replicates, repairs and moves them like any bucket.
-//! A swap only changes the id for which the name stands. `NAME@ID` names contents, hidden or not.
+//! The other generations are *hidden*: the target of an open bulk load, and those retained for a rollback.
+//! They share the bucket's settings and tokens, and are replicated, repaired and moved like any bucket. A
+//! swap only changes the id to which the name resolves. `NAME@ID` names any generation.
 //!
-//! A load stops the writes of clients, but a node that has not heard of it still acknowledges them. So a swap
-//! deletes kept contents only if all nodes had confirmed the stop. Only an operator deletes the others.
+//! A bulk load disables client writes, but a node with an older configuration still acknowledges them. So a
+//! swap deletes a retained generation only if all nodes had confirmed that writes were disabled. Otherwise an
+//! operator must delete it.
 //!
-//! Not decided here: when all have confirmed (`agreement::config_change`), and when a load is abandoned
-//! (`agreement::bulk_load_leases`).
+//! `agreement::config_change` collects the confirmations; `agreement::bulk_load_leases` expires bulk loads.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +23,7 @@ use quorate_wire::{
 use super::{Bucket, BulkLoadState, Catalogue, CatalogueEntry, invalid, truncate_name};
 use crate::{message::BucketId, model::versions::mode};
 
-/// The most contents that a bucket keeps.
+/// A bulk load is rejected if the bucket retains this many old generations that may contain late writes.
 const RETAINED_GENERATIONS_MAX: usize = 4;
 const SOURCE_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
@@ -46,17 +46,17 @@ fn generation_id(generation: &str) -> u64 {
 }
 
 impl CatalogueEntry {
-    /// Returns the hidden contents, each with its settings.
+    /// Returns the id and settings of each hidden generation.
     pub(super) fn hidden_generations(&self) -> Vec<(BucketId, Arc<BucketInfo>)> {
         let generation = self.bulk_state.generations.iter().map(|(id, index_ids)| {
             let mut info = BucketInfo {
                 name: generation_name(&self.info.name, *id),
                 loads: None,
-                // Consumers resync at a swap, so nobody would read the log.
+                // Feed consumers resync after a swap, so a hidden generation needs no change log.
                 feed_ms: 0,
                 ..BucketInfo::clone(&self.info)
             };
-            // Each read after the swap must meet an owner that has the loaded value.
+            // Ensure R + W > N, so that every read after the swap sees the bulk-loaded value.
             info.w = info.w.max(info.n.saturating_sub(info.r) + 1);
             info.sloppy = false;
             set_index_ids(&mut info, index_ids);
@@ -65,7 +65,7 @@ impl CatalogueEntry {
         generation.collect()
     }
 
-    /// Serves the hidden contents of this name, and hides the others. Returns the name of those.
+    /// Makes `generation` the served one. Returns the name of the previous generation, which is now hidden.
     fn serve_generation(&mut self, generation: &str) -> String {
         let info = Arc::make_mut(&mut self.info);
         let old = std::mem::replace(&mut self.id, generation_id(generation));
@@ -82,7 +82,7 @@ impl CatalogueEntry {
                 .remove(&self.id)
                 .unwrap_or_default(),
         );
-        // After a rollback, the id is again that of old cursors, but the log has a hole.
+        // Invalidate old feed cursors: a rollback restores their bucket id, but the log has a gap.
         info.feed_starts = info.feed_starts.saturating_add(1);
         generation_name(&info.name, old)
     }
@@ -104,7 +104,7 @@ impl CatalogueEntry {
         let name = &self.info.name;
         if bulk_loads.open.is_some() {
             return Err(conflict(&format!(
-                "bucket {name:?} is being loaded (to cancel the bulk load, run `quorate bucket \
+                "bucket {name:?} is being bulk-loaded (to cancel the bulk load, run `quorate bucket \
                  cancel-load {name}`)"
             ))
             .with_cause(Cause::BulkLoad));
@@ -134,7 +134,7 @@ fn retain_generation(bulk_loads: &mut BulkLoads, latest: KeptContents) {
     bulk_loads.kept.insert(0, latest);
 }
 
-/// Removes the `requested` contents from those that are kept, or else the previous ones.
+/// Removes and returns the `requested` retained generation; by default, the one before the last swap.
 fn take_retained(
     bulk_loads: &mut BulkLoads,
     name: &str,
@@ -162,11 +162,11 @@ fn take_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, E
     let own = bulk_loads
         .open
         .take_if(|bulk_load| bulk_load.ticket == ticket);
-    own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another load"))
+    own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another bulk load"))
 }
 
 impl Catalogue {
-    /// Returns the contents of this name; `None` if it is not the name of contents.
+    /// Looks up a generation. Returns `None` if `name` does not have the form `NAME@ID`.
     pub(super) fn find_generation(&self, name: &str) -> Option<Result<Bucket, ErrorBody>> {
         let (bucket, number) = split_generation_name(name)?;
         let id = BucketId(number);
@@ -190,19 +190,19 @@ impl Catalogue {
         }))
     }
 
-    /// Returns the ids of a bucket's hidden contents.
+    /// Returns the ids of a bucket's hidden generations.
     pub(crate) fn hidden_generation_ids(&self, name: &str) -> impl Iterator<Item = BucketId> {
         let entry = self.entries.get(name).into_iter();
         entry.flat_map(|entry| entry.bulk_state.generations.keys().copied().map(BucketId))
     }
 
-    /// Returns the open loads, each with the name of its bucket.
+    /// Returns the open bulk loads, each with the name of its bucket.
     pub(crate) fn open_bulk_loads(&self) -> impl Iterator<Item = (&String, &BulkLoad)> {
         let entries = self.entries.iter();
         entries.filter_map(|(name, entry)| Some((name, entry.info.open_load()?)))
     }
 
-    /// Checks that `bucket`, which a request calls `name`, takes writes. True if they belong to a load.
+    /// Checks that `bucket`, addressed as `name`, accepts writes. Returns true for the target of a bulk load.
     pub(crate) fn check_writable(&self, name: &str, bucket: &Bucket) -> Result<bool, ErrorBody> {
         if let Some((of, id)) = split_generation_name(name) {
             let bulk_load = self
@@ -212,13 +212,13 @@ impl Catalogue {
             if bulk_load.is_some_and(|bulk_load| generation_id(&bulk_load.contents) == id) {
                 return Ok(true);
             }
-            let message = format!("bucket version {name:?} is not being loaded");
+            let message = format!("bucket version {name:?} is not being bulk-loaded");
             return Err(ErrorBody::new(ErrorCode::UnknownBucket, message).not_applied());
         }
         if bucket.info.open_load().is_some() {
             let message = format!("bucket {name:?} does not accept writes during a bulk load");
             let advice = format!(
-                "Try again later, or end the load with `quorate bucket cancel-load {name}`"
+                "Try again later, or end the bulk load with `quorate bucket cancel-load {name}`"
             );
             return Err(ErrorBody::new(ErrorCode::Unavailable, message)
                 .not_applied()
@@ -228,7 +228,7 @@ impl Catalogue {
         Ok(false)
     }
 
-    /// Checks that a write to `bucket` still goes where its sender has planned.
+    /// Checks that the bucket id or bulk load ticket that a write expects is still current.
     pub(crate) fn check_guard(
         &self,
         bucket: &Bucket,
@@ -246,7 +246,7 @@ impl Catalogue {
             }
             Some(WriteGuard::BulkLoadTicket(own)) if ticket() != Some(own) => (
                 own,
-                "was taken over by another bulk load, or its load has ended",
+                "was taken over by another bulk load, or its bulk load has ended",
             ),
             Some(_) | None => return Ok(()),
         };
@@ -264,7 +264,7 @@ impl Catalogue {
         })
     }
 
-    /// After a load was taken over, lets its first owner still record that all nodes have stopped writes.
+    /// Preserves `writes_stopped_in` when a bulk load is taken over, so that it can still be confirmed.
     pub(crate) fn inherit_write_stop(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
             entry.bulk_state.writes_stopped_in = entry
@@ -344,8 +344,8 @@ impl Catalogue {
             >= RETAINED_GENERATIONS_MAX
         {
             return Err(conflict(&format!(
-                "bucket {name:?} already retains the maximum of {RETAINED_GENERATIONS_MAX} old versions that may \
-                 contain late writes; delete them with `quorate bucket free {name}`"
+                "bucket {name:?} already retains the maximum of {RETAINED_GENERATIONS_MAX} old \
+                 versions that may contain late writes; delete them with `quorate bucket free {name}`"
             )));
         }
         let earlier = info.open_load();
@@ -367,7 +367,7 @@ impl Catalogue {
         })
     }
 
-    /// Gives a bucket the hidden contents that `info` lists, each with ids of its own for the indexes.
+    /// Updates a bucket's hidden generations to match `info`, allocating separate index ids for each.
     pub(super) fn sync_hidden_generations(&mut self, author: NodeId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
@@ -390,7 +390,7 @@ impl Catalogue {
         self.entries.insert(info.name.clone(), entry);
     }
 
-    /// Drops an index of a bucket's hidden contents.
+    /// Drops an index from a bucket's hidden generations.
     pub(super) fn drop_hidden_index(&mut self, name: &str, index: &str) {
         let entry = self.entries.get_mut(name).into_iter();
         for ids in entry.flat_map(|entry| entry.bulk_state.generations.values_mut()) {
@@ -398,13 +398,13 @@ impl Catalogue {
         }
     }
 
-    /// True if the last change of the bucket's loads was in `epoch`, and has stopped writes.
+    /// True if the bucket's last bulk load change was made in `epoch` and disabled client writes.
     pub(crate) fn has_stopped_writes_in(&self, name: &str, epoch: RingEpoch) -> bool {
         let entry = self.entries.get(name);
         entry.is_some_and(|entry| entry.bulk_state.writes_stopped_in == Some(epoch))
     }
 
-    /// Records that all nodes have adopted `epoch`, in which a load or a rollback has stopped writes.
+    /// Records that all nodes have adopted `epoch`, in which a bulk load or a rollback disabled writes.
     pub(crate) fn confirm_writes_stopped(
         &mut self,
         name: &str,

@@ -1,4 +1,4 @@
-//! What the catalogue knows of the cluster's past: its incarnation, and the bound of its versions.
+//! The catalogue state that prevents reuse of bucket ids and of strong keys' versions.
 
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
@@ -6,28 +6,28 @@ use quorate_wire::VersionBound;
 use super::{CREATORS_MAX, Catalogue, ID_COUNTER_BITS};
 use crate::model::versions::mode;
 
-/// A forced change skips this many ids of each node, because the lost majority may have used them.
+/// A forced ring change skips this many bucket ids per node, because the lost majority may have used them.
 const FORCED_CHANGE_ID_SKIP: u64 = 1 << 20;
 
 impl Catalogue {
-    /// Sets the random number that tells this cluster from all others, unless it is set already.
+    /// Sets the random number that identifies this cluster, unless it is already set.
     pub fn ensure_incarnation(&mut self, random: u64) {
-        // The counters of ids begin here, and keep at least half of their range.
+        // The bucket id counters start at this value, so leave them at least half of their range.
         self.incarnation
             .get_or_insert(random % (1 << (ID_COUNTER_BITS - 1)));
     }
 
-    /// Returns the number that tells this cluster from all others; zero until a bucket is changed.
+    /// Returns the random number that identifies this cluster; zero until a bucket is changed.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.unwrap_or(0)
     }
 
-    /// Dates the changes that follow: they are proposed for `epoch`, at `now_ms` in Unix milliseconds.
+    /// Sets the epoch and the time (Unix milliseconds) of the change that is being proposed.
     pub(crate) fn advance_history(&mut self, epoch: RingEpoch, now_ms: u64) {
         self.history.advance(epoch, now_ms);
     }
 
-    /// Raises the floor of each strong bucket above all versions so far. False if there is no such bucket.
+    /// Raises each strong bucket's version floor above all versions so far. False if there is no such bucket.
     pub(crate) fn raise_floors(&mut self) -> bool {
         let ceiling = self.history.ceiling();
         let mut is_raised = false;
@@ -41,10 +41,10 @@ impl Catalogue {
         is_raised
     }
 
-    /// Records a forced change, which skips the epochs from `epoch` on.
+    /// Records a forced ring change. `epoch` is the first epoch that it skips.
     pub(crate) fn record_forced_change(&mut self, epoch: RingEpoch) {
         self.history.record_forced_change(epoch);
-        // A node that returns must not deliver the records of an unknown bucket to a new one with its id.
+        // Skip ids that the lost nodes may have used, or their records could later end up in a new bucket.
         let first = self.incarnation();
         for creator in 0..CREATORS_MAX {
             *self.id_counters.entry(creator).or_insert(first) += FORCED_CHANGE_ID_SKIP;
@@ -56,7 +56,7 @@ impl Catalogue {
         self.history.last_forced_epoch
     }
 
-    /// Returns the bound of all versions before the epoch `next`, for a backup.
+    /// Returns an upper bound on all strong key versions issued before the epoch `next`, for a backup.
     pub(crate) fn version_bound(&self, next: RingEpoch, now_ms: u64) -> VersionBound {
         let mut history = self.history.clone();
         history.advance(next, now_ms);

@@ -43,7 +43,7 @@ fn check_name_of(kind: &str, name: &str) -> Result<(), ErrorBody> {
     Ok(())
 }
 
-/// Checks an index that a bucket is to get.
+/// Validates a new index for a bucket.
 pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> {
     check_name_of("an index", &index.name)?;
     let pointer = &index.pointer;
@@ -66,8 +66,7 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
     Ok(())
 }
 
-/// Refuses options that do not fit the bucket's mode: a strong bucket has no quorums or siblings to
-/// configure.
+/// Rejects an excessive version floor, and quorum or sibling options on a strong bucket.
 pub(super) fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
     if options.version_floor > Some(FLOOR_MAX) {
         return Err(invalid(format!(

@@ -1,4 +1,4 @@
-//! Settings of buckets, and how catalogues are stored.
+//! Tests of bucket settings and of the catalogue's encoding.
 
 use quorate_ring::RingEpoch;
 use quorate_wire::{BucketOptions, Mode};
@@ -8,7 +8,7 @@ use super::*;
 const A: NodeId = NodeId::new(1);
 const B: NodeId = NodeId::new(2);
 
-/// Returns a ring of one site whose keys have at most so many replicas.
+/// Returns a single-site ring that allows at most `replicas_max` replicas per key.
 pub(crate) fn ring_for(replicas_max: u8) -> Ring {
     let member = quorate_ring::Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
     let partitions = quorate_ring::Partitions::new(8).unwrap();
@@ -270,7 +270,7 @@ fn generations_have_own_index_ids_and_belong_to_one_bucket() {
     }
     assert_eq!(ids.len(), 4);
     assert!(catalogue.drop_bucket(&bulk_load.contents).is_err());
-    // The right to read goes by the name.
+    // Access is granted by bucket name, so one bucket's name must not resolve another's generation.
     catalogue
         .create(A, "mine", &BucketOptions::default(), &ring_for(5))
         .unwrap();

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, and where each of them is.
+//! Tests of membership and address tracking.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -68,7 +68,7 @@ fn member_is_dialled_at_newest_address() {
     cluster.merge_members(out, &record(&moved_member(2), 2));
     assert_eq!(take_outputs(out).0, [moved_member(2)]);
     cluster.merge_members(out, &record(&member(2), 1));
-    assert_eq!(take_outputs(out).0, [], "that is where it was before");
+    assert_eq!(take_outputs(out).0, [], "the older address is ignored");
     assert_eq!(
         cluster.routing_ring().member(node(2)),
         Some(&moved_member(2))
@@ -82,7 +82,7 @@ fn node_corrects_wrong_gossip_about_own_address() {
     cluster.set_own_address(out, member(1));
     cluster.merge_members(out, &record(&moved_member(1), 7));
     let (_, sent_lists) = take_outputs(out);
-    assert_eq!(sent_lists.len(), 2, "both others are told");
+    assert_eq!(sent_lists.len(), 2, "both peers are notified");
     assert_eq!(sent_lists[0][0].address, member(1).address);
     assert_eq!(sent_lists[0][0].version, 8, "it replaces the wrong address");
 }
@@ -100,7 +100,7 @@ fn join_with_name_of_live_member_is_rejected() {
     assert_eq!(
         known.member(node(3)),
         Some(&moved_member(3)),
-        "nobody hears n3"
+        "n3 is not known to be up"
     );
 }
 
@@ -125,7 +125,7 @@ fn forgotten_node_returns_by_join_request_not_gossip() {
     cluster.merge_members(out, &record(&member(9), 1));
     assert!(
         !cluster.is_known_node(node(9)),
-        "n2 has not heard that it is gone"
+        "gossip from before the removal is ignored"
     );
     cluster.on_join_request(out, &member(9)).unwrap();
     assert!(cluster.is_known_node(node(9)));

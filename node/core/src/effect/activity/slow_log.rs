@@ -1,7 +1,7 @@
 //! The log of slow and failed requests.
 //!
-//! Requests fall into *classes* by their duration, and each class keeps its latest ones. So a flood of
-//! slightly slow requests, or of quick refusals, hides no very slow one, and nobody has to tune a threshold.
+//! The log keeps the latest requests of each *latency class*. A flood of slightly slow requests or fast
+//! rejections therefore cannot evict a very slow request, and there is no threshold to tune.
 
 use std::{
     cmp::Reverse,
@@ -16,14 +16,14 @@ use quorate_wire::SlowRequest;
 
 use super::timeline::{Timeline, label_text};
 
-/// The least duration of each class but the first, which holds the quick failures.
+/// The lower bounds of the latency classes. The class below the first bound holds only failed requests.
 const THRESHOLDS: [Duration; 3] = [
     Duration::from_millis(10),
     Duration::from_millis(100),
     Duration::from_secs(1),
 ];
 const LATENCY_CLASSES: usize = THRESHOLDS.len() + 1;
-/// How many requests a node keeps of each class.
+/// Maximum number of logged requests per latency class.
 pub(super) const CLASS_REQUESTS_MAX: usize = 32;
 /// Older requests are not shown.
 pub(super) const AGE_MAX: Duration = Duration::from_mins(15);
@@ -32,12 +32,11 @@ fn latency_class(duration: Duration) -> usize {
     THRESHOLDS.partition_point(|least| *least <= duration)
 }
 
-/// The latest requests of each class on this node.
+/// This node's latest slow or failed requests, by latency class.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog([VecDeque<Timeline>; LATENCY_CLASSES]);
 
 impl SlowLog {
-    /// Keeps a request that has ended, if it was slow or has failed.
     pub(super) fn record_if_slow_or_failed(&mut self, timeline: &Timeline) {
         let class = latency_class(timeline.duration());
         if class == 0 && !timeline.has_failed() {
@@ -48,7 +47,7 @@ impl SlowLog {
         entries.push_front(timeline.clone());
     }
 
-    /// Returns a [selection](select) of the requests that the node `me` has kept.
+    /// Returns up to `limit` recent entries, chosen by [`select`]. `me` is the local node.
     pub(crate) fn report(
         &self,
         now: Instant,
@@ -87,8 +86,8 @@ impl SlowLog {
     }
 }
 
-/// Returns a [selection](select) of the requests of all nodes. Where a forwarded write has waited for a
-/// coordinator that was itself waiting, the coordinator's causes replace its name.
+/// Merges the logs of all nodes into at most `limit` entries. If a forwarded write waited for a coordinator
+/// that was itself waiting, the entry blames the nodes that delayed the coordinator.
 pub(crate) fn merge(requests: &[&SlowRequest], limit: u32) -> Vec<SlowRequest> {
     let mut by_node = BTreeMap::<&str, Vec<&SlowRequest>>::new();
     for request in requests.iter().filter(|it| !it.waited_for.is_empty()) {
@@ -117,7 +116,8 @@ fn is_forwarded_attempt_of(attempt: &SlowRequest, request: &SlowRequest) -> bool
         && attempt.ended_ms.abs_diff(request.ended_ms) <= request.micros / 1_000
 }
 
-/// Takes the latest request of each class in turn, until there are `limit`. Returns the slowest first.
+/// Picks up to `limit` of the latest requests, round-robin over the latency classes. Sorts them slowest
+/// first.
 fn select<'a>(requests: impl IntoIterator<Item = &'a SlowRequest>, limit: u32) -> Vec<SlowRequest> {
     let mut requests: Vec<_> = requests.into_iter().collect();
     requests.sort_by_key(|request| Reverse(request.ended_ms));

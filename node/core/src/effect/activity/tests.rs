@@ -1,4 +1,4 @@
-//! Frequent keys are found among many rare ones, and the log of slow requests is bounded.
+//! Tests that `top` finds hot keys among many cold ones, and that the slow log stays bounded.
 
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, SlowRequest, WriteReply};
 

@@ -1,4 +1,4 @@
-//! The timeline of one request: what it asked for, and whom it waited for.
+//! The timeline of one request: its operation and key, and the time it spent waiting for each node.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -17,14 +17,14 @@ use crate::{
     message::{Message, Principal, RpcId, TraceParent, WriteAck, hint::HintMessage},
 };
 
-/// The most calls in a timeline. Beyond that, a new one replaces the quickest.
+/// Maximum number of calls in a timeline. Beyond that, a new call replaces the fastest one.
 const CALLS_MAX: usize = 128;
 
-/// The first bytes of a key or a name. It is a copy, because a slice would keep the memory of its request.
+/// A key or name, truncated for reports. Copied, because a slice would pin the request's whole buffer.
 pub(crate) type Label = SmallVec<[u8; 36]>;
 
-/// Cuts `bytes` to [`REPORT_FIELD_BYTES_MAX`]. Text stays valid UTF-8. A hash keeps apart the keys that differ only
-/// behind the cut.
+/// Truncates `bytes` to [`REPORT_FIELD_BYTES_MAX`] at a UTF-8 boundary. An appended hash distinguishes keys
+/// that differ only in the truncated part.
 pub(super) fn label(bytes: &[u8]) -> Label {
     if bytes.len() <= REPORT_FIELD_BYTES_MAX {
         return Label::from_slice(bytes);
@@ -44,7 +44,7 @@ pub(super) fn label_text(label: &[u8]) -> String {
     String::from_utf8_lossy(label).into_owned()
 }
 
-/// What is shown of a request for data.
+/// The fields of a data request that appear in `top`, the slow log and traces.
 #[derive(Clone, Debug)]
 pub(super) struct RequestSummary {
     pub(super) op: &'static str,
@@ -67,7 +67,7 @@ impl RequestSummary {
         }
     }
 
-    /// Returns `None` for the requests of operators.
+    /// Summarizes a data request. Returns `None` for administrative requests.
     pub(super) fn of(request: &Request, principal: &Principal) -> Option<Self> {
         let of_query = |op, query: &QueryRequest| match &query.source {
             QuerySource::Items(key) => Self::new(op, &query.bucket, key, principal),
@@ -100,7 +100,7 @@ impl RequestSummary {
 
     pub(super) fn of_forwarded(write: &WriteRequest, principal: &Principal) -> Self {
         let op = match (&write.update, &write.value) {
-            // A strong read that finds no agreement goes to the key's proposer.
+            // A strong read is forwarded to the key's Paxos proposer if the replicas disagree.
             (UpdateKind::Read, _) => "get",
             (UpdateKind::Set, None) => "delete",
             _ => "put",
@@ -109,20 +109,20 @@ impl RequestSummary {
     }
 }
 
-/// What a request has asked of a node.
+/// The kind of work that a request waits for at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// To read or write the node's own record. This includes the wait for earlier jobs on the key.
+    /// A read or write of the local record, including the wait for earlier jobs on the key.
     Disk,
-    /// To send its record, or its hints.
+    /// Fetching a replica's record or a fallback's hints.
     Read,
-    /// To store a record, or a hint.
+    /// Storing a record on a replica, or a hint on a fallback.
     Write,
-    /// To coordinate a write.
+    /// Forwarding a write to its coordinator.
     Forward,
-    /// To promise or accept, for a strong key.
+    /// A Paxos prepare or accept request for a strong key.
     Vote,
-    /// To send a page of a listing or a query.
+    /// Fetching a page of a listing or a query.
     RangeRead,
 }
 
@@ -131,7 +131,7 @@ pub enum CallKind {
     reason = "no client waits for the other messages"
 )]
 impl CallKind {
-    /// Returns the id and the kind of a message that asks for something.
+    /// Returns the id and kind of a request message, or `None` if timelines do not record it.
     pub(super) const fn of_request(message: &Message) -> Option<(RpcId, Self)> {
         Some(match message {
             Message::Fetch { id, .. }
@@ -151,10 +151,10 @@ impl CallKind {
         })
     }
 
-    /// Returns the kind of call that a message answers.
+    /// Returns the kind of call that a response message completes.
     pub(crate) const fn of_reply(message: &Message) -> Option<Self> {
         Some(match message {
-            // The write goes on waiting for an overloaded replica.
+            // The call stays pending, because the write keeps waiting for an overloaded replica.
             Message::Replicated {
                 verdict: WriteAck::Overloaded(_),
                 ..
@@ -169,16 +169,16 @@ impl CallKind {
     }
 }
 
-/// One question of a request to a replica, or to this node's disk.
+/// One call to a replica or to the local disk, with its start and end times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedCall {
-    /// Who was asked.
+    /// The node that was called.
     pub node: NodeId,
-    /// What was asked.
+    /// The kind of work requested.
     pub kind: CallKind,
-    /// When it was first asked. Resending does not change this.
+    /// When the call was first sent. Retransmissions do not change this.
     pub sent_at: Instant,
-    /// When it answered; `None` if the request ended before.
+    /// When the response arrived; `None` if the request ended first.
     pub responded_at: Option<Instant>,
 }
 
@@ -191,25 +191,25 @@ pub struct Trace {
     pub span_id: u64,
 }
 
-/// A request on this node, from its arrival to its answer.
+/// A request on this node, from its arrival to its response.
 #[derive(Clone, Debug)]
 pub struct Timeline {
     pub(super) summary: RequestSummary,
-    /// The node that the client has asked, if that is another one.
+    /// The node that forwarded the request; `None` if the client sent it directly.
     pub forwarded_by: Option<NodeId>,
     /// When the request arrived.
     pub began: Moment,
-    /// When it was answered.
+    /// When the response was sent.
     pub ended: Instant,
-    /// Its calls.
+    /// The request's calls to replicas and to the disk; at most 128.
     pub calls: SmallVec<[TimedCall; 4]>,
     /// Present if the request is traced.
     pub trace: Option<Trace>,
     error: Option<ErrorCode>,
-    /// The message of a failure. It alone explains a quick refusal, which has waited for nobody.
+    /// The error message of a failed request. A fast rejection has no calls that could explain it.
     pub(super) error_message: Option<String>,
     pub(super) is_cancelled: bool,
-    /// True if `top` has counted this request itself, and not only as one of many.
+    /// True if the request was one of those that `top` sampled.
     pub(super) is_sampled: bool,
 }
 
@@ -306,8 +306,8 @@ impl Timeline {
         !self.is_cancelled && self.error.is_some_and(ErrorCode::is_failure)
     }
 
-    /// Returns how long the request has waited for a call. If it succeeded without the answer, only the time
-    /// that no answered call explains is counted, such as the wait before a fallback was asked.
+    /// Returns how long the request waited for `call`. If the request succeeded without the call's response,
+    /// this excludes the time covered by completed calls, leaving e.g. the delay before using a fallback.
     fn wait_time(&self, call: &TimedCall) -> Duration {
         if call.responded_at.is_some() || self.error.is_some() {
             return call.responded_at.unwrap_or(self.ended) - call.sent_at;
@@ -324,8 +324,8 @@ impl Timeline {
         wait + self.ended.since(counted_until)
     }
 
-    /// Returns the nodes that the request has waited for during a quarter of its time or more. The
-    /// longest wait comes first.
+    /// Returns the nodes that the request waited for during at least 25 % of its duration, longest wait
+    /// first.
     pub(super) fn waited_for(&self) -> Vec<NodeId> {
         let mut waits = BTreeMap::<NodeId, Duration>::new();
         for call in &self.calls {

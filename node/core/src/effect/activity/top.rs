@@ -1,8 +1,8 @@
 //! Finds the busiest keys, buckets and users, and the largest keys, in bounded memory.
 //!
-//! A busy node counts only a random sample of its requests, each with the weight of those that it has
-//! skipped. A full table drops its lower half, as in lossy counting. So a frequent key stays, and the figure
-//! of a rare one may be too low.
+//! A busy node samples its requests at random, and weights each sample by the number of requests since the
+//! previous one. A full table drops its lower half, as in lossy counting. Frequent keys therefore stay in the
+//! table, while rare keys may be undercounted.
 
 use std::{cmp::Reverse, collections::BTreeMap, mem, time::Duration};
 
@@ -14,33 +14,32 @@ use rand_pcg::Pcg64Mcg;
 
 use super::timeline::{Label, RequestSummary, Timeline, label_text};
 
-/// Rates are taken over one to two of these periods.
+/// Request rates are averaged over the current period of this length and the previous one.
 pub(super) const RATE_PERIOD: Duration = Duration::from_secs(5);
 /// A size is remembered for one to two of these periods.
 pub(super) const SIZE_PERIOD: Duration = Duration::from_mins(5);
-/// The most entries in a table of rates, and in one of sizes.
+/// Capacity of each table of request counts.
 const RATE_ENTRIES_MAX: usize = 512;
 const SIZE_ENTRIES_MAX: usize = 64;
-/// The mean distance between two samples grows by one after each so many requests of a period.
+/// Within a period, the mean sampling interval grows by one each time this many requests have arrived.
 const SAMPLING_STEP_REQUESTS: u64 = 512;
 const SAMPLE_INTERVAL_MAX: u64 = 64;
-/// The size of a smaller value is looked at only if its request is a sample.
+/// Values of at least this size are always measured; smaller ones only in sampled requests.
 const ALWAYS_MEASURED_BYTES: u64 = 1 << 10;
-/// The entries of each list in a node's report. It has some more than are shown, so that their sums are
-/// complete more often.
+/// Rows per list in a node's report. Exceeds the rows shown, so that cluster-wide totals are more accurate.
 const NODE_REPORT_ROWS: usize = 32;
 const CLUSTER_REPORT_ROWS: usize = 20;
 
-/// A figure for each of the names with the highest figures.
+/// A bounded map that keeps the names with the highest scores (request counts or sizes).
 #[derive(Debug, Default)]
 struct TopTable<K> {
     scores: BTreeMap<K, u64>,
-    /// The lowest figure that has stayed when the table was last full.
+    /// The lowest score that survived the last eviction.
     score_min: u64,
 }
 
 impl<K: Ord> TopTable<K> {
-    /// Returns the figure of a name, and first makes room if the table has `entries_max` entries.
+    /// Returns the score of `name`. First evicts the lower half of the table if it has `entries_max` entries.
     fn score_mut(&mut self, name: K, entries_max: usize) -> &mut u64 {
         if self.scores.len() >= entries_max {
             let kept = top_entries(mem::take(&mut self.scores), entries_max / 2);
@@ -51,7 +50,7 @@ impl<K: Ord> TopTable<K> {
     }
 }
 
-/// Returns the `count` entries with the highest figures, the highest first.
+/// Returns the `count` entries with the highest scores, in descending order.
 fn top_entries<K>(scores: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
     let mut entries: Vec<_> = scores.into_iter().collect();
     entries.sort_by_key(|(_, score)| Reverse(*score));
@@ -59,7 +58,7 @@ fn top_entries<K>(scores: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
     entries
 }
 
-/// Like [`top_entries`], after the figures of equal names have been combined.
+/// Like [`top_entries`], but first combines the scores of equal names.
 fn merged_top_entries<K: Ord>(
     entries: impl Iterator<Item = (K, u64)>,
     combine: fn(u64, u64) -> u64,
@@ -73,7 +72,7 @@ fn merged_top_entries<K: Ord>(
     top_entries(scores, count).into_iter()
 }
 
-/// What was recorded in the current period, and in the one before.
+/// Statistics for the current time period and the previous one.
 #[derive(Debug, Default)]
 struct RollingPeriods<T> {
     began: Instant,
@@ -112,7 +111,7 @@ impl<T: Default> RollingPeriods<T> {
 #[derive(Debug, Default)]
 struct RequestCounts {
     requests: u64,
-    /// The numbers of the last request that was a sample, and of the next one.
+    /// The value of `requests` at the last sample.
     last_sample: u64,
     next_sample: u64,
     keys: TopTable<(Label, Label)>,
@@ -125,7 +124,7 @@ struct RequestCounts {
 pub(crate) struct TopTracker {
     counts: RollingPeriods<RequestCounts>,
     sizes: RollingPeriods<TopTable<(Label, Label)>>,
-    /// Spaces the samples. A fixed distance could always miss a key of a client that works in a cycle.
+    /// Randomizes the sampling interval. A fixed interval could always miss a key in a periodic workload.
     rng: Pcg64Mcg,
 }
 
@@ -140,7 +139,7 @@ impl Default for TopTracker {
 }
 
 impl TopTracker {
-    /// Counts a request. Returns true if it is a sample.
+    /// Counts a request. Returns true if it was sampled.
     pub(super) fn count(&mut self, now: Instant, request: &RequestSummary) -> bool {
         self.counts.advance(now, RATE_PERIOD);
         let counts = &mut self.counts.current;
@@ -165,7 +164,7 @@ impl TopTracker {
         true
     }
 
-    /// Records the size of what a request has read or written.
+    /// Records the size of the values that a request read or wrote.
     pub(super) fn record_size(&mut self, timeline: &Timeline, response: &Response) {
         let request = &timeline.summary;
         let bytes = if let Response::Got(got) = response {
@@ -224,7 +223,7 @@ impl TopTracker {
     }
 }
 
-/// Returns the report of a cluster, from those of its nodes.
+/// Merges the nodes' reports into one for the cluster.
 pub(crate) fn merge(reports: &[&TopReport], unresponsive: Vec<String>) -> TopReport {
     let names = |list: fn(&TopReport) -> &[BusyName]| {
         let entries = reports.iter().flat_map(|report| list(report));

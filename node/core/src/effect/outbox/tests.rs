@@ -73,7 +73,7 @@ fn write_completion_returns_its_continuation_once() {
     let mut out = outbox();
     out.persist(Vec::new(), Continuation::TimestampLease);
     let Some(Output::Store(command)) = out.poll_output() else {
-        panic!("it goes to the store");
+        panic!("expected a store command");
     };
     let io_id = command.io_id();
     assert!(out.is_writing(|then| matches!(then, Continuation::TimestampLease)));
@@ -82,7 +82,7 @@ fn write_completion_returns_its_continuation_once() {
         out.take_continuation(io_id),
         Some(Continuation::TimestampLease)
     ));
-    assert!(out.take_continuation(io_id).is_none(), "it ends once");
+    assert!(out.take_continuation(io_id).is_none(), "returned twice");
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Answers operators' requests about access.
+//! Handles operators' requests to list or change the access rules.
 //!
-//! A change of access is agreed on like a change of the buckets (`buckets`, `config_change`). A list asks all nodes
-//! for the credentials that they serve.
+//! Changes are agreed on like bucket changes (`buckets`, `config_change`). A listing also asks every node
+//! which credentials its clients are using.
 
 use quorate_gossip::Instant;
 use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, WithTimeout};
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Lists the table of access, or returns the requested change and its deadline.
+/// Lists the access rules, or returns the requested change and its deadline.
 pub(crate) fn on_request(
     cx: &mut Cx<'_>,
     origin: Origin,

@@ -1,11 +1,11 @@
-//! Decides when a change of the buckets, or of access, is proposed.
+//! Proposes changes to the buckets and access rules.
 //!
 //! A node proposes bucket changes one at a time, on top of the latest agreed cluster configuration. If Paxos
 //! chooses another configuration instead, the node proposes the change again. Some changes wait until a
 //! ring change has ended: see `ConfigChange::needs_stable_ring`.
 //!
-//! Not decided here: when a change is complete (`config_change`), and how a node that was away learns of
-//! it (`progress_reports`, like any other configuration).
+//! `config_change` decides when a change is complete. A node that was down learns of the change through
+//! `progress_reports`, as with any other configuration.
 
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// Answers a client's request about buckets, or returns the requested change and its deadline.
+/// Serves a request to list or show buckets, or returns the requested change and its deadline.
 pub(crate) fn on_request(
     cx: &mut Cx<'_>,
     origin: Origin,
@@ -101,7 +101,7 @@ pub(crate) fn propose_waiting_change(
     }
 }
 
-/// Tells the pending bucket changes that `config` was adopted.
+/// Notifies the pending changes that `config` was adopted.
 pub(crate) fn resolve_pending_changes(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -126,8 +126,8 @@ fn plan_bucket_change(
     name: &str,
     change: &BucketChange,
 ) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
-    // In a minority, the catalogue may be outdated, so it cannot prove that something is missing. Report
-    // what already exists even there, because applications create their buckets at every start.
+    // Without a majority, the catalogue may be outdated, so "not found" could be wrong. Still report "already
+    // exists", because applications create their buckets at every start.
     let majority = check_majority(voters, "buckets");
     let creates = matches!(change, BucketChange::Create(_))
         || matches!(change, BucketChange::CreateIndex(_))
@@ -164,7 +164,7 @@ fn plan_bucket_change(
     Ok((config, ChangeResult::Bucket(Box::new(info))))
 }
 
-/// The configuration that applies the requested change to the current table of access.
+/// Returns the configuration that applies the requested change to the current access rules.
 fn plan_access_change(
     cx: &Cx<'_>,
     voters: VotersUp,
@@ -187,7 +187,7 @@ fn plan_confirmed_stop(
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
     let name = &bucket.name;
     let mut info = next.confirm_writes_stopped(name, epoch)?;
-    // A client whose load was taken over meanwhile must not get the new owner's ticket.
+    // If another client has taken over the bulk load meanwhile, do not reveal that client's ticket.
     let ticket = |info: &BucketInfo| info.open_load().map(|bulk_load| bulk_load.ticket);
     if ticket(&info) != ticket(bucket) {
         info.clone_from(bucket);

@@ -1,7 +1,7 @@
 //! Cancels a bulk load whose owner no longer renews its lease.
 //!
-//! Each node counts the time for which it has seen a load unchanged, so no clocks are compared. An early
-//! cancellation would cost only the load: its swap is then refused.
+//! Each node measures the time since it last saw a renewal, so no clocks are compared. Cancelling too early
+//! is safe: the bulk load's final swap is then rejected.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{maintain::progress_reports::VotersUp, runtime::context::Cx};
 
-/// The leases of the open loads.
+/// The leases of the bulk loads in progress.
 #[derive(Debug, Default)]
 pub(crate) struct BulkLoadLeases {
     epoch: RingEpoch,
@@ -25,7 +25,7 @@ pub(crate) struct BulkLoadLeases {
 }
 
 impl BulkLoadLeases {
-    /// Proposes to cancel a load whose lease has ended, if this node is the first voter that is up.
+    /// Proposes to cancel a bulk load whose lease has expired. Only the first live voter does so.
     pub(crate) fn cancel_abandoned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -55,7 +55,7 @@ impl BulkLoadLeases {
         }
     }
 
-    /// Returns the bucket and the ticket of a load whose lease has ended.
+    /// Returns the bucket and the ticket of a bulk load whose lease has expired.
     fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
         let config = &cx.cluster.config;
         if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {

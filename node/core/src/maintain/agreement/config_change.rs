@@ -3,14 +3,13 @@
 //! The buckets are part of the cluster configuration, so the members agree on them as on the ring.
 //! Of two concurrent changes, one is chosen first, and the other is checked against its result.
 //!
-//! The node answers the client once a majority of the ring and every live node, even outside the
-//! ring, have adopted the configuration. So the client's next request sees the change through any
-//! live node. A node that was down fetches the configuration before it reports that it is ready.
-//! A change of access waits only briefly for confirmations, and its answer names the nodes that gave none.
-//! If all nodes confirm that a load or a rollback has stopped writes, a second change records that.
+//! The node responds once a majority of the ring and every live node, even outside the ring, have adopted the
+//! configuration, so the client's next request sees the change through any live node. A node that was down
+//! fetches the configuration before it reports ready. An access change waits only briefly, and its response
+//! lists the nodes that did not confirm. If all nodes confirm that a bulk load or rollback has stopped
+//! writes, a second change records that fact.
 //!
-//! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
-//! proposed (`buckets`).
+//! `cluster::buckets` computes the resulting buckets, and `buckets` decides when to propose.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -34,7 +33,7 @@ use crate::{
     },
 };
 
-/// How long a chosen change of access waits for nodes that seem to be up.
+/// How long a committed access change waits for confirmations from live nodes.
 const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change of the cluster configuration that leaves the ring as it is.
@@ -45,11 +44,11 @@ pub(crate) enum ConfigChange {
         change: BucketChange,
     },
     Access(AccessChange),
-    /// Raises the cluster version, now that these nodes have raised their data directories.
+    /// Raises the cluster version. The `raised` nodes have already raised their data directory versions.
     Version {
         raised: BTreeSet<NodeId>,
     },
-    /// All nodes have adopted `epoch`, in which the client's change has stopped writes, and left `bucket`.
+    /// Records that all nodes have adopted `epoch`, in which the client's change stopped writes to `bucket`.
     WritesStopped {
         bucket: Box<BucketInfo>,
         epoch: RingEpoch,
@@ -57,8 +56,8 @@ pub(crate) enum ConfigChange {
 }
 
 impl ConfigChange {
-    /// True if the change waits for the end of a ring change. A revocation cannot wait for hours, nor can the
-    /// writers that an open load keeps out, nor a change that frees the space which the transfers need.
+    /// True if the change must wait until a ring change ends, which can take hours. Urgent changes do not:
+    /// revocations, steps of an open bulk load (which blocks writers), and changes that free disk space.
     pub(super) fn needs_stable_ring(&self, cx: &Cx<'_>) -> bool {
         let (name, change) = match self {
             Self::Bucket { name, change } => (name, change),
@@ -110,8 +109,8 @@ pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
     RingEpoch::new(cx.cluster.config.epoch.get() + 1)
 }
 
-/// Returns the catalogue that a bucket change edits. While placements change, that is the stored one: the one
-/// in force may have the new replica counts, and writes still need the old ones too.
+/// Returns the catalogue that a bucket change edits. While placements change, this is the stored catalogue:
+/// the active one may have only the new replica counts, and writes still need the old counts.
 pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
     let config = &cx.cluster.config;
     if config.is_changing_placements()
@@ -122,7 +121,7 @@ pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
     catalogue_for_epoch(cx, next_epoch(cx))
 }
 
-/// What the answer reports if a proposal is chosen.
+/// The result to report to the client if the proposal is chosen.
 #[derive(Clone, Debug)]
 pub(crate) enum ChangeResult {
     Bucket(Box<BucketInfo>),
@@ -187,7 +186,7 @@ impl ConfigChangeOp {
         self.state = ChangeState::Proposed { config, outcome };
     }
 
-    /// Answers the client with an error, unless its own change is made already.
+    /// Responds with an error, or with success if only the follow-up change `WritesStopped` has failed.
     pub(crate) fn reject(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
         if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
             return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
@@ -212,7 +211,7 @@ impl ConfigChangeOp {
         };
         if ours {
             if matches!(outcome, ChangeResult::Access) {
-                // Half of the time stays for the answer, which must arrive before its client gives up.
+                // Reserve half of the remaining time, so that the response arrives before the timeout.
                 let left = self.deadline.since(cx.now.mono);
                 self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
             }
@@ -298,7 +297,7 @@ impl ConfigChangeOp {
             ConfigChange::Version { .. } => ("the cluster version".to_owned(), "cluster status"),
         };
         let needs_stable = self.change.needs_stable_ring(cx);
-        // For the owner of a load, `conflict` means that it has lost the load.
+        // A bulk load's client would take `conflict` to mean that it no longer owns the bulk load.
         let is_bulk_load = matches!(
             self.change,
             ConfigChange::Bucket {
@@ -366,7 +365,7 @@ impl ConfigChangeOp {
                 self.confirmations.call(cx, node, ConfirmEpoch { epoch });
             }
         }
-        // A member may have gone down meanwhile. Then fewer answers are needed.
+        // A member may have gone down meanwhile, in which case fewer confirmations are needed.
         self.reply_if_confirmed(cx)
     }
 }

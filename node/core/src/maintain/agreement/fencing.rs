@@ -1,8 +1,8 @@
-//! Keeps the messages and writes of different configurations apart.
+//! Epoch fencing: stops nodes with different configurations from acting on each other's requests.
 //!
-//! For keys that a change moves, the node refuses messages sent under an older epoch, and earlier
-//! writes that are not acknowledged yet do not count. Messages sent under a newer epoch wait until
-//! this node has fetched that configuration.
+//! For keys that a ring change moves, the node rejects messages sent under an older epoch, and does not
+//! acknowledge writes that began under one. Messages sent under a newer epoch wait until this node has
+//! fetched that configuration.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,13 +36,13 @@ pub(crate) struct Fencing {
     /// Peers' writes that were in progress here when this node adopted a new configuration. They must not be
     /// acknowledged if their key has moved. The value is the number of copies of the request received.
     fenced_writes: BTreeMap<(NodeId, RpcId), u32>,
-    /// This node's messages that peers refused because they have a newer cluster configuration.
+    /// This node's messages that peers rejected because they have a newer cluster configuration.
     rejected: Vec<(NodeId, RpcId)>,
 }
 
 impl Fencing {
     /// True if this node may handle a peer's message under its current configuration. Otherwise
-    /// postpones the message if its epoch is newer, and refuses it if it is older.
+    /// postpones the message if its epoch is newer, and rejects it if it is older.
     pub(crate) fn admit_by_epoch(
         &mut self,
         cx: &mut Cx<'_>,
@@ -133,7 +133,7 @@ impl Fencing {
             self.postpone_message(cx, from, message);
             return false;
         }
-        // A node outside the ring refuses new hints, because it tells the others that it holds no data.
+        // A node outside the ring rejects new hints, because it reports to the members that it holds no data.
         let is_fallback = matches!(
             message,
             Message::Hint {
@@ -159,8 +159,8 @@ impl Fencing {
         }
     }
 
-    /// Handles a peer's refusal of a message because the two nodes have different configurations.
-    /// The message is repeated once this node has the newer one. Returns the peer's, if that is newer.
+    /// Handles a peer's rejection of a message for an epoch mismatch. The message is resent once this node
+    /// has the newer of the two configurations. Returns the peer's configuration if it is the newer one.
     pub(crate) fn on_stale_rejection(
         &mut self,
         cx: &mut Cx<'_>,
@@ -193,7 +193,7 @@ impl Fencing {
         }
     }
 
-    /// Takes this node's messages that peers refused because it did not know the current
+    /// Takes this node's messages that peers rejected because it did not know the current
     /// configuration yet.
     pub(crate) fn take_rejected(&mut self) -> Vec<(NodeId, RpcId)> {
         std::mem::take(&mut self.rejected)
@@ -222,7 +222,7 @@ impl Fencing {
     }
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
-    /// it once per answer to the write: it consumes an entry of `fenced_writes`.
+    /// it once per response to the write: it consumes an entry of `fenced_writes`.
     fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
         let Some(count) = self.fenced_writes.get_mut(&(node, id)) else {
             return false;
@@ -240,8 +240,8 @@ impl Fencing {
     }
 }
 
-/// Returns the id of a read whose sender may not know that its bucket is dropped. A node that has missed a
-/// swap would show its clients the half-deleted contents.
+/// Returns the request id if `message` reads a dropped bucket under an older epoch. A sender that has missed
+/// a bulk load's swap would otherwise show its clients a half-deleted bucket generation.
 fn stale_read_of_dropped(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
     let (id, epoch, bucket) = if let Message::Fetch { id, epoch, request } = message {
         (id, epoch, request.key.bucket)

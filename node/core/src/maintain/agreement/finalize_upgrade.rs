@@ -1,8 +1,8 @@
 //! Finalizes a rolling upgrade, which raises the cluster version.
 //!
-//! 1. Every node reports its release. The request fails without any change if one is older or silent.
+//! 1. Every node reports its release. If one is older or unresponsive, the request fails without any change.
 //! 2. Every node durably raises the version of its data directory, which older releases then reject.
-//! 3. The members agree on a configuration with the new version (`config_change`). That opens the gates.
+//! 3. The members agree on the new version (`config_change`), which enables the new formats.
 //!
 //! A node could be rolled back just after step 1, so only step 2 proves that no older release will see a new
 //! format. Every step is idempotent, so repeating the request through any node completes an interrupted one.
@@ -28,7 +28,7 @@ use crate::{
 const RETRY_ADVICE: &str =
     "Do not roll any node back. Repeat `quorate cluster finalize` when all nodes are up";
 
-/// Steps 1 and 2 of one request.
+/// Checks every node's release, and then has each node raise the version of its data directory.
 #[derive(Debug)]
 struct FinalizeOp {
     origin: Origin,
@@ -37,7 +37,7 @@ struct FinalizeOp {
     raise_calls: Gather<RaiseDirectoryVersion>,
 }
 
-/// Starts to finalize the upgrade, or responds at once if that is done.
+/// Starts to finalize the upgrade, or responds immediately if it is already finalized.
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
     if cx.cluster.version() == ClusterVersion::NEWEST {
         let reply = MaintenanceReply::Finalize(cx.cluster.version());
@@ -56,7 +56,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
     cx.spawn(handle, op);
 }
 
-/// Returns the nodes that must take part. A node that has left the ring may have been switched off for good.
+/// Returns the nodes that must take part. Former members that are down are exempt: they may never return.
 fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let mut nodes = serving_nodes(cx);
     nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
@@ -65,7 +65,7 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     nodes
 }
 
-/// Returns the configuration of step 3, unless a node has joined that is not among those `raised`.
+/// Returns the configuration with the new cluster version. Fails if a node not in `raised` has joined.
 pub(super) fn plan(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,

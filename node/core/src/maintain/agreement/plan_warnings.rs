@@ -1,7 +1,7 @@
 //! Warns operators about a plan before its commit: disks that are too small, quorums that cannot be
 //! reached while data moves, and members that are down and delay the change.
 //!
-//! These are estimates from the last reports of the nodes. Nothing here decides anything.
+//! The warnings are estimates from the nodes' latest reports, and never block a commit.
 
 use std::collections::BTreeSet;
 
@@ -75,7 +75,7 @@ pub(super) fn quorum_changes(
     before.iter().zip(after).filter_map(change).collect()
 }
 
-/// Says for each site of a ring with several what its loss would take away.
+/// Describes the consequences of losing each site. Empty if the ring has only one site.
 pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
     let loss = |site: &str| {
         let [mut gone, mut stopped, mut fragile, mut newest] = [(); 4].map(|()| Vec::new());
@@ -179,7 +179,7 @@ impl PlanWarnings<'_> {
         self.old.sites().filter(is_dead).map(lost).collect()
     }
 
-    /// Warns about nodes that get more data than they have room for.
+    /// Warns about nodes that would receive more data than their disks can hold.
     fn disk_space_warnings(&self) -> Vec<String> {
         let mut incoming: LiteMap<NodeId, u64> = LiteMap::new();
         for step in &self.plan.moves {
@@ -203,7 +203,7 @@ impl PlanWarnings<'_> {
             .collect()
     }
 
-    /// Warns about a participant with this health condition, unless the change does not suffer from it.
+    /// Warns about a participant's health condition, if the condition could stall the change.
     pub(super) fn health_warning(&self, node: NodeId, condition: ConditionKind) -> Option<String> {
         let name = (self.name)(node);
         if condition != ConditionKind::DiskFull {
@@ -231,7 +231,7 @@ impl PlanWarnings<'_> {
         })
     }
 
-    /// Warns about buckets that were created with few replicas. They do not grow with the ring.
+    /// Warns about buckets with a low replication factor, which adding nodes does not raise.
     fn few_replicas_warning(&self) -> Option<String> {
         let count = |ring: &Ring| ring.members().len();
         let old = count(self.old);
@@ -260,7 +260,7 @@ impl PlanWarnings<'_> {
             let quorum = |site| {
                 Quorum::for_site(Threshold::of_writes(bucket), ring, partition, bucket, site)
             };
-            // No client writes in a site that is declared lost.
+            // Check only the sites of the new ring, because no client writes in a site declared lost.
             let is_down = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
             new.sites().any(|site| !quorum(site).can_be_met(is_down))
         };

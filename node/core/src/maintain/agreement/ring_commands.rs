@@ -1,9 +1,9 @@
-//! Answers operators' requests about the ring: stage, plan, commit, abort and progress.
+//! Handles operators' requests about the ring: stage, plan, commit, abort and progress.
 //!
 //! A commit proposes the configuration of the plan with the given digest, if that is still the
 //! plan. Only a forced commit changes the ring without a decision of the members.
 //!
-//! A ring change waits for its participants, so an operator may give up a lost node or site during a change.
+//! A ring change waits for its participants, so an operator may remove a lost node or site during a change.
 //! The commit then ends the running change first: it aborts the change if data is still moving, and
 //! completes it otherwise.
 
@@ -31,8 +31,8 @@ use crate::{
     },
 };
 
-/// A forced change skips this many epochs, because the lost majority may have used them. So its
-/// configuration replaces theirs if they return, and its fencing tokens are above theirs.
+/// A forced change skips this many epochs, because the lost majority may have used them. The forced
+/// configuration thus wins if those nodes return, and issues higher fencing tokens than they did.
 const FORCED_EPOCH_SKIP: u64 = 1_000;
 
 /// One request of an operator, and the parts of the node that it borrows.
@@ -89,7 +89,7 @@ impl RingCommand<'_> {
         let response = self.status(cx);
         let op = StageBroadcastOp::start(cx, handle, self.origin, staged, response, self.deadline);
         operations.register(handle, op);
-        // A member gets its own request, and stores the changes then.
+        // A member stores the changes when it receives its own broadcast. A non-member receives none.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
             self.staging.store(cx, StagedChangesWaiter::Nobody);
         }
@@ -187,8 +187,8 @@ impl RingCommand<'_> {
         );
     }
 
-    /// Refuses to complete the running ring change while a node may still read from the old owners:
-    /// writes would no longer reach those owners.
+    /// Fails if completing the running ring change is unsafe: a node may still read from the old owners,
+    /// which would no longer receive writes.
     fn check_all_switched(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let reports = self.reports.with_own(cx, self.own_progress);
         let mut behind = self.reports.participants().clone();
@@ -203,8 +203,8 @@ impl RingCommand<'_> {
         )))
     }
 
-    /// Refuses a plan that adds a node that has not reported that it holds no data. A node that rejoins sets
-    /// aside the records that it has not handed over yet, and they may be the only copies.
+    /// Rejects a plan unless every joining node has reported that it holds no data. A rejoining node
+    /// quarantines the records that it has not handed off yet, and they may be the only copies.
     fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
         let reports = self.reports.with_own(cx, self.own_progress);
@@ -263,7 +263,7 @@ fn check_may_force(cx: &Cx<'_>, cluster: &str, voters: VotersUp) -> Result<(), E
             format!("{up} of {all} members are up, which is a majority: commit without --force");
         return Err(conflict(message));
     }
-    // Only one request can wait in `forced_by`, and the next adoption answers it.
+    // `forced_by` holds one request, which would complete as soon as the earlier configuration is adopted.
     if cx.out.config_being_stored().is_some() {
         return Err(conflict(
             "an earlier configuration change is still being written to disk; this request \

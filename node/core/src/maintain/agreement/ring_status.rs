@@ -29,7 +29,7 @@ pub(crate) fn ring_status(
     // switched off, and nothing waits for it.
     let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);
     nodes.retain(|node| reports.contains_key(node) || !is_gone(*node));
-    // Nor does anything wait for a node that is down, and takes no part in the change.
+    // Also omit nodes that are down and take no part in the change.
     nodes.retain(|node| cx.cluster.is_up(*node) || peers.participants().contains(node));
     let rows = nodes.into_iter().map(|node| {
         let report = reports.get(&node).copied().unwrap_or_default();

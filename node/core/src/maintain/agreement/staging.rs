@@ -1,7 +1,7 @@
 //! Keeps the ring changes that operators have staged, and plans them.
 //!
 //! Staging needs no consensus. The members merge each other's staged changes, and a commit names the digest
-//! of its plan (`commands`).
+//! of its plan (`ring_commands`).
 
 use bytes::Bytes;
 use quorate_ring::{
@@ -64,11 +64,11 @@ impl Staging {
                 return Err(invalid("too many changes are staged"));
             }
         }
-        // A whole site can go only when every placement has left it, and those are staged one by one.
+        // A site can be removed only once no placement uses it, and placements are staged one at a time.
         if matches!(change, StagedChange::Placement { .. }) && plan(cx, &next).is_err() {
             next = without_dead;
         }
-        // A change that makes no valid plan is refused now, not at the commit.
+        // Reject a change that yields an invalid plan now, rather than at the commit.
         plan(cx, &next).map_err(|error| invalid(error.to_string()))?;
         self.staged = next;
         Ok(())
@@ -128,7 +128,7 @@ impl Staging {
             // were staged during the ring change that has just ended.
             let stays = match before.phase {
                 Phase::Stable => before.ring == config.ring,
-                // A revocation or a load must not undo the staged removal of a stolen or dead node.
+                // A revocation or bulk load must not undo the staged removal of a stolen or dead node.
                 Phase::Moving | Phase::Switched
                     if *config == before.with_access(config.access.clone())
                         || *config == before.with_version(config.version)
@@ -158,7 +158,7 @@ fn plan(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan, PlanError> {
     ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_name())
 }
 
-/// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
+/// True if a change may be part of removing lost nodes, which is allowed during another ring change. The
 /// last member of a site can be removed only after the buckets have left that site.
 fn removes_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;

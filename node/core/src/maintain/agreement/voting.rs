@@ -1,7 +1,7 @@
 //! Runs Paxos for the next epoch: the messages, timers and disk writes around `paxos`. Values are opaque.
 //!
 //! The node sends a vote only once the acceptor's state is on disk. A proposer repeats its message to voters
-//! that have not answered, and starts a new ballot when a higher one preempts it. A proposal ends when its
+//! that have not responded, and starts a new ballot when a higher one preempts it. A proposal ends when its
 //! epoch is decided, or at its deadline. A voter that has accepted a value, and does not learn that it was
 //! chosen, proposes that *orphan* itself.
 //!
@@ -34,7 +34,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause of a preempted proposer. It leaves time for further ballots within `PROPOSAL_TIMEOUT`.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A cluster's timers of voting grow with each further this many voters, up to `SLOWDOWN_MAX` times.
+/// Paxos timeouts are multiplied by the number of voters divided by this, up to `SLOWDOWN_MAX`.
 const VOTERS_PER_SLOWDOWN: usize = 16;
 const SLOWDOWN_MAX: u32 = 8;
 
@@ -57,7 +57,7 @@ struct Proposal {
     /// When to repeat the ballot's message or, if `needs_ballot`, to begin a new ballot.
     retry_at: Instant,
     needs_ballot: bool,
-    /// True if the proposer waits for its turn after it was preempted.
+    /// True if the proposer adds `turn_delay` to its backoff after being preempted.
     yields_to_rivals: bool,
     deadline: Instant,
 }
@@ -174,7 +174,7 @@ impl Voting {
         cx.out.persist(vec![write], respond);
     }
 
-    /// Counts a vote on this node's ballot. Returns the value if the vote has chosen it.
+    /// Counts a vote on this node's ballot. Returns the chosen value if the vote completes phase 2.
     pub(super) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
@@ -204,7 +204,7 @@ impl Voting {
         None
     }
 
-    /// Moves on to the epoch after `decided`. Returns the value and deadline of the proposal that this ends.
+    /// Advances to the epoch after `decided`. Returns the value and deadline of the ended proposal, if any.
     pub(super) fn on_decided(&mut self, decided: RingEpoch) -> Option<(Bytes, Instant)> {
         self.acceptor = Some(Acceptor::new(decided.get() + 1));
         self.accepted_since = None;
@@ -243,7 +243,7 @@ impl Voting {
     /// Returns the accepted value, if it was not chosen in time and this node should propose it.
     pub(super) fn orphaned_value(&self, cx: &Cx<'_>) -> Option<&Bytes> {
         let value = self.accepted().filter(|_| !self.is_proposing())?;
-        // All voters have accepted at about the same time. In a large cluster, they take turns.
+        // All voters time out at about the same time, so stagger their proposals in a large cluster.
         let turn = if cx.cluster.is_large() {
             turn_delay(cx)
         } else {
@@ -252,12 +252,12 @@ impl Voting {
         (self.accepted_since? + ORPHAN_TIMEOUT + turn <= cx.now.mono).then_some(value)
     }
 
-    /// Delays the next proposal of the orphan.
+    /// Delays the next attempt to propose the value that was accepted but is not known to be chosen.
     pub(super) fn defer_orphan(&mut self, cx: &mut Cx<'_>) {
         self.accepted_since = Some(cx.now.mono + cx.jitter(ORPHAN_TIMEOUT));
     }
 
-    /// True once `delay` and the turns of the earlier voters have passed since the first call.
+    /// True once `delay` plus this node's `turn_delay` has passed since the first call.
     pub(super) fn await_turn(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
         let since = *self.waiting_since.get_or_insert(cx.now.mono);
         since + (turn_delay(cx) + scaled_timeout(cx, delay)) <= cx.now.mono
@@ -267,7 +267,7 @@ impl Voting {
         self.waiting_since = None;
     }
 
-    /// Begins the wait for this node's turn again, because another node of a large cluster is proposing.
+    /// In a large cluster, restarts this node's timers for proposing, so as not to compete with `rival`.
     pub(super) fn yield_to(&mut self, cx: &Cx<'_>, rival: NodeId) {
         if rival == cx.cluster.me || !cx.cluster.is_large() {
             return;
@@ -279,7 +279,7 @@ impl Voting {
     }
 }
 
-/// Sends the ballot's current Paxos message to the voters that have not answered it.
+/// Sends the ballot's current Paxos message to the voters that have not responded to it.
 fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
     let epoch = RingEpoch::new(proposer.epoch());
     let Some((ballot, value, pending)) = proposer.pending_request() else {
@@ -312,14 +312,14 @@ fn quorum(cx: &Cx<'_>, voters: usize) -> usize {
     }
 }
 
-/// Returns a timer of voting for this cluster's size. A ballot costs every voter a connection and a write to
-/// its disk. In a large cluster under load, rivals would begin ballots faster than one can end.
+/// Scales a Paxos timeout by the cluster's size. A ballot costs every voter a connection and a disk write, so
+/// in a large, busy cluster, rivals would otherwise start ballots faster than one can finish.
 fn scaled_timeout(cx: &Cx<'_>, time: Duration) -> Duration {
     let slowdown = cx.cluster.config.voters.len().div_ceil(VOTERS_PER_SLOWDOWN);
     time * u32::try_from(slowdown).map_or(SLOWDOWN_MAX, |times| times.clamp(1, SLOWDOWN_MAX))
 }
 
-/// Returns how long this node leaves a proposal that any voter could make to the voters before it.
+/// Returns a delay proportional to this node's rank among the live voters, to stagger their proposals.
 fn turn_delay(cx: &Cx<'_>) -> Duration {
     let voters = &cx.cluster.config.voters;
     let mut up = voters.iter().filter(|voter| cx.cluster.is_up(voter.node));
@@ -328,9 +328,8 @@ fn turn_delay(cx: &Cx<'_>) -> Duration {
     scaled_timeout(cx, Duration::from_secs(1)).saturating_mul(rank)
 }
 
-/// Returns the bound of a preempted proposer's random pause. A ballot needs two undisturbed round trips, and
-/// each voter may be a rival. Between sites, `RESEND_INTERVAL` alone would let them preempt each other for
-/// ever.
+/// Returns the maximum random backoff of a preempted proposer. A ballot needs two undisturbed round trips,
+/// and any voter may compete. Across sites, `RESEND_INTERVAL` alone would cause a livelock.
 fn backoff(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));

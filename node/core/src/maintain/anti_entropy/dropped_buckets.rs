@@ -24,7 +24,7 @@ const PAGE_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 enum DeletionPhase {
     Paused(Instant),
-    /// `is_final` if an empty page proves that the bucket is empty for good.
+    /// If `is_final`, an empty page proves that the bucket is empty and will stay empty.
     Scanning {
         io_id: IoId,
         is_final: bool,
@@ -76,7 +76,7 @@ impl BucketDeleter {
             return;
         };
         let io_id = cx.out.new_io_id();
-        // A job from before the drop may still store a record. Later ones are refused.
+        // A job from before the drop may still store a record. Later jobs are rejected.
         let is_final = deletion.next_key.is_empty() && !cx.replica.has_jobs_in(deletion.bucket);
         deletion.phase = DeletionPhase::Scanning { io_id, is_final };
         deletion.page_started_at = now;
@@ -100,7 +100,7 @@ impl BucketDeleter {
         );
     }
 
-    /// True if the scan with this ticket reads a dropped bucket.
+    /// True if the scan with this I/O id reads a dropped bucket.
     pub(crate) fn is_waiting_for(&self, scan: IoId) -> bool {
         let phase = self.0.as_ref().map(|deletion| deletion.phase);
         matches!(phase, Some(DeletionPhase::Scanning { io_id, .. }) if io_id == scan)
@@ -119,7 +119,7 @@ impl BucketDeleter {
             &mut deletion.phase,
             DeletionPhase::Paused(cx.now.mono + BACKOFF),
         );
-        // The store replaces a damaged file by itself.
+        // Retry after the backoff: the store repairs a corrupt file automatically.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
         deletion.next_key = last.map(|(key, _)| successor(key)).unwrap_or_default();
@@ -139,7 +139,7 @@ impl BucketDeleter {
             });
         } else if matches!(phase, DeletionPhase::Scanning { is_final: true, .. })
             && !more
-            // A scan may see a delete before the trees hear of it.
+            // A scan may see a delete before the Merkle trees have been updated for it.
             && !cx.replica.has_jobs_in(deletion.bucket)
         {
             forest.forget_bucket(deletion.bucket);
@@ -155,7 +155,7 @@ impl BucketDeleter {
         }
     }
 
-    /// Handles the end of one delete. The next pass finds a record whose delete was refused.
+    /// Handles the end of one delete. The next pass finds a record whose delete was rejected.
     pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
         let DeletionPhase::Deleting {

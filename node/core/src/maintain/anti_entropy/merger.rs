@@ -22,7 +22,7 @@ pub(super) type SentRecord = (RecordKey, Bytes, GcEpoch);
 pub(super) struct RecordMerger {
     pub(super) waiting: VecDeque<SentRecord>,
     in_flight: usize,
-    /// How many records were refused.
+    /// How many records were rejected.
     pub(super) failed: u32,
 }
 
@@ -31,7 +31,7 @@ impl RecordMerger {
         self.in_flight == 0 && self.waiting.is_empty()
     }
 
-    /// Submits the next slice for `task`, if the last one is done.
+    /// Submits the next batch of merges for `task`, once the previous batch has finished.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, from: NodeId, task: u64) {
         if self.in_flight > 0 {
             return;
@@ -44,7 +44,7 @@ impl RecordMerger {
                     cx.send_gc_epoch(from, key.token);
                 }
                 if !cx.cluster.is_owned_here(&key) {
-                    // The ring has changed. Do not bring back a record that this node has given up.
+                    // The ring has changed. Do not store a record that this node no longer owns.
                     self.failed += 1;
                 } else if let Ok(record) = format::decode(&key, &bytes) {
                     self.in_flight += 1;

@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl AntiEntropy {
-    /// Starts answering a peer's request that needs the store or the replica.
+    /// Starts to serve a peer's request that needs the store or the replica.
     pub(super) fn start_response(
         &mut self,
         cx: &mut Cx<'_>,
@@ -34,7 +34,7 @@ impl AntiEntropy {
             .values()
             .any(|response| (response.from, response.rpc) == (from, id))
         {
-            // The peer has repeated a request that a slow disk still works on.
+            // Ignore a retransmission of a request that is still waiting for the disk.
             return;
         }
         if self.responses.len() >= PENDING_RESPONSES_MAX {

@@ -7,7 +7,7 @@ use quorate_gossip::Instant;
 
 use crate::runtime::context::Cx;
 
-/// A rebuild without a page for this long may wait for a dead node. Comparisons then go on.
+/// Comparisons resume if a rebuild stores no page for this long, because it may be waiting for a dead node.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// When a transfer last stored a page.

@@ -1,6 +1,6 @@
-//! Transfers differing records in pages while the comparison continues to search for more.
+//! Transfers differing records in batches while the comparison continues to search for more.
 //!
-//! A congestion *window* limits the number of pages in flight. It grows with each fast response, and
+//! A congestion *window* limits the number of batches in flight. It grows with each fast response, and
 //! drops to one after a slow response. This keeps a high-latency link busy without causing queueing and
 //! timeouts on a low-bandwidth link.
 
@@ -25,13 +25,12 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The most pages on their way.
+/// Maximum number of batches in flight.
 const WINDOW_MAX: usize = 4;
-/// The keys in the first request for records, whose sizes are not known yet.
+/// Number of keys in the first pull, when the record sizes are not known yet.
 const FIRST_PULL_KEYS: usize = 64;
 
-/// The records that were moved. Their mean size predicts how many more fit into a page, so that few are read
-/// in vain.
+/// Tracks the mean size of transferred records, to avoid reading more than fit into a batch.
 #[derive(Debug, Default)]
 struct RecordSizes {
     count: usize,
@@ -64,7 +63,7 @@ pub(super) struct RecordExchange {
     push_after_pull: BTreeSet<RecordKey>,
     merger: RecordMerger,
     pushes: VecDeque<RecordKey>,
-    /// The keys that the replica reads for the next page to push.
+    /// The keys that are being read for the next batch to push.
     reading: BTreeSet<RecordKey>,
     push_batch: Vec<SentRecord>,
     push_bytes: usize,
@@ -105,12 +104,12 @@ impl RecordExchange {
         self.pulls.extend(pulls);
     }
 
-    /// True if so few keys wait that the comparison should look for more.
+    /// True if the queue is short enough for the comparison to search for more differences.
     pub(super) fn has_capacity(&self) -> bool {
         self.pulls.len() + self.pushes.len() < WINDOW_MAX * self.limits.batch_keys
     }
 
-    /// True if all records have moved, or were refused.
+    /// True if all records have moved, or were rejected.
     pub(super) fn is_idle(&self) -> bool {
         self.pulls.is_empty()
             && self.pushes.is_empty()
@@ -133,7 +132,7 @@ impl RecordExchange {
         self.in_flight.iter().any(|request| request.rpc == id)
     }
 
-    /// Returns the request that has this id, which is answered now.
+    /// Removes and returns the request with this id, when its response arrives.
     pub(super) fn take_request(&mut self, id: RpcId) -> Option<PendingRequest> {
         let at = self
             .in_flight
@@ -142,7 +141,7 @@ impl RecordExchange {
         Some(self.in_flight.remove(at))
     }
 
-    /// Goes on with the pages that have begun. Fails if the peer does not answer.
+    /// Merges received records and resends overdue requests. Fails if the peer does not respond.
     pub(super) fn advance(
         &mut self,
         cx: &mut Cx<'_>,
@@ -150,7 +149,7 @@ impl RecordExchange {
     ) -> Result<(), &'static str> {
         self.merger.advance(cx, self.peer, self.task);
         if self.pulls.is_empty() && self.in_flight.is_empty() && self.merger.is_idle() {
-            // The records of these keys were refused before they reached the replica.
+            // These keys' pulled records were rejected before merging, so no job result queued their push.
             self.pushes
                 .extend(std::mem::take(&mut self.push_after_pull));
         }
@@ -159,7 +158,7 @@ impl RecordExchange {
             .try_for_each(|request| request.resend_if_due(cx, stats))
     }
 
-    /// Begins as many pages as the window allows, and reads one ahead.
+    /// Sends as many batches as the window allows, and reads the next batch ahead.
     pub(super) fn send_batches(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
         let BatchLimits {
             batch_keys,
@@ -208,7 +207,7 @@ impl RecordExchange {
             || self.push_batch.len() >= self.limits.batch_keys
     }
 
-    /// Handles the answer to a page's request.
+    /// Handles the response to a pull or push.
     pub(super) fn on_reply(
         &mut self,
         cx: &Cx<'_>,
@@ -284,7 +283,7 @@ impl RecordExchange {
         } else if let JobResult::Read(LocalRecord::Present(stored)) = done {
             self.sizes.record(&stored.bytes);
             if self.is_batch_full() {
-                // Records that were read beside this one have filled the page.
+                // Concurrent reads have filled the batch, so this record goes into the next one.
                 return self.pushes.push_front(key.clone());
             }
             self.push_bytes += stored.bytes.len();

@@ -11,7 +11,7 @@ use crate::{
     runtime::context::Cx,
 };
 
-/// How often an unanswered request is sent before its comparison fails.
+/// How many times a request is sent without a response before its comparison fails.
 const TRIES_MAX: u32 = 4;
 
 /// Counts the keys that one comparison has found to differ, and what it has transferred.
@@ -24,7 +24,7 @@ pub(super) struct SessionStats {
     pub(super) passes: u8,
 }
 
-/// A request without an answer.
+/// A request that is waiting for its response.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     peer: NodeId,
@@ -79,9 +79,9 @@ impl PendingRequest {
     }
 }
 
-/// Returns how long the first try of a request waits for its answer.
+/// Returns how long the first try of a request waits for its response.
 pub(super) fn first_timeout(cx: &Cx<'_>, peer: NodeId) -> Duration {
-    // The timeout is generous: the peer fsyncs pushed records before it answers, and other pages
-    // may be queued first. But a lost request holds up the repair of this pair for all that time.
+    // The timeout is generous, because the peer fsyncs pushed records before responding, and may have other
+    // batches queued. It is capped, because a lost request stalls this pair's repair until the timeout.
     (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }

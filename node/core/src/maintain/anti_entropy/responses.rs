@@ -24,7 +24,7 @@ use crate::{
     storage::{IoId, RecordKey, ScanResult},
 };
 
-/// An answer to a peer's request, pending until the local store or replica has done its work.
+/// A response to a peer's request, pending until the local store or replica has done its work.
 #[derive(Debug)]
 pub(super) struct PendingResponse {
     pub(super) from: NodeId,
@@ -41,7 +41,7 @@ enum PendingWork {
     Pull {
         unread: std::vec::IntoIter<RecordKey>,
         pending_reads: usize,
-        /// How many more bytes of records the answer may have.
+        /// How many more bytes of records the response may have.
         bytes_left: usize,
         records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     },
@@ -79,8 +79,7 @@ pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
 }
 
 impl PendingResponse {
-    /// Starts listing or summing up the keys of these Merkle leaves. Skips leaves that the two nodes do not
-    /// both own.
+    /// Starts to list or hash the records in these Merkle leaves. Skips leaves that the nodes do not share.
     pub(super) fn start_leaf_scan(
         cx: &mut Cx<'_>,
         trees: &TreeContext<'_>,
@@ -121,7 +120,7 @@ impl PendingResponse {
         })
     }
 
-    /// Returns the answer to a peer that has asked for these records.
+    /// Starts the response to a peer's request for these records.
     pub(super) fn for_pull(
         cx: &Cx<'_>,
         from: NodeId,
@@ -138,7 +137,7 @@ impl PendingResponse {
         Self { from, rpc, work }
     }
 
-    /// Returns the answer to a peer that has sent these records.
+    /// Starts the response to a peer that has pushed these records.
     pub(super) fn for_push(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
         let mut merger = RecordMerger::default();
         merger.waiting = records.into();
@@ -146,7 +145,7 @@ impl PendingResponse {
         Self { from, rpc, work }
     }
 
-    /// Records the result of reading or merging one record for this answer.
+    /// Records the result of reading or merging one record for this response.
     pub(super) fn on_job_done(
         &mut self,
         record_key: &RecordKey,
@@ -179,7 +178,7 @@ impl PendingResponse {
                         0
                     }
                 };
-                // Leave out records that exceed the answer's size limit; the peer asks for them again.
+                // Leave out records that exceed the response's size limit; the peer asks for them again.
                 // The first record is always included.
                 if records.is_empty() || size <= *bytes_left {
                     *bytes_left = bytes_left.saturating_sub(size);
@@ -229,7 +228,7 @@ impl PendingResponse {
         Some(false)
     }
 
-    /// Submits the next slice of jobs for `task`, if the last one is done. Returns true if none is left.
+    /// Submits the next batch of jobs for `task` once the previous batch ends. Returns true when finished.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
         match &mut self.work {
             PendingWork::Leaves { .. } => false,

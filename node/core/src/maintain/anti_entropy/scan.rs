@@ -100,7 +100,7 @@ impl AntiEntropy {
             .mark_for_rescan(self.forest.depth().leaf_of(token));
     }
 
-    /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
+    /// Returns the progress of the scrub, the scan of all records for corruption. With `begin`, first
     /// requests a new scan.
     pub(crate) fn on_scrub_request(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;

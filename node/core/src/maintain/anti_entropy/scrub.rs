@@ -6,7 +6,7 @@
 //! the governor allows. Progress is persisted, so a pass resumes after a restart.
 //!
 //! A record that appears corrupt is read again from disk, bypassing all caches. That read reports the
-//! corruption and starts recovery from the other replicas. Only a few recoveries run at once, and the
+//! corruption and starts recovery from the other replicas. Only a few recoveries run at a time, and the
 //! pass waits for them. By the end of a pass, every record that was corrupt at its start has been
 //! found.
 
@@ -28,7 +28,7 @@ use crate::{
     storage::{BucketId, RecordKey, Write, metadata::MetadataFormat, ring::META_SCRUB_KEY},
 };
 
-/// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
+/// The task id of the replica jobs with which the scrub rereads corrupt records. Merkle tree
 /// comparisons use other ids.
 pub(crate) const REREAD_TASK_ID: u64 = 0;
 /// Minimum pause after the scrub has read a page of records, unless an operator requested the scrub.
@@ -39,11 +39,11 @@ const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QSCR",
     version: 1,
 };
-/// Maximum number of damaged records that the scrub rereads at once.
+/// Maximum number of corrupt records that the scrub rereads at a time.
 const REREADS_MAX: usize = 16;
-/// Pause before the next damaged records are read, while recoveries run.
+/// Pause before the next corrupt records are read, while recoveries run.
 const REREAD_INTERVAL: Duration = Duration::from_millis(100);
-/// A collection is never split over nodes, so each pass warns of one with this many items.
+/// Each pass warns about collections with this many items, because a collection cannot be split across nodes.
 const LARGE_COLLECTION_ITEMS: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ struct ScrubPass {
     bytes: u64,
     #[serde(rename = "damaged")]
     corrupt: u64,
-    /// The token and the bucket of the last record, and how many records in a row had them.
+    /// The token and bucket of the collection being scanned, and its number of items so far.
     #[serde(skip)]
     collection: (Option<(u64, BucketId)>, u64),
     /// All records with lower tokens have been read.
@@ -64,7 +64,7 @@ struct ScrubPass {
     is_scan_complete: bool,
 }
 
-/// What a restart keeps. [`Scrub`] describes the fields.
+/// The scrub's progress as stored on disk. [`Scrub`] describes the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ScrubCheckpoint {
     #[serde(rename = "wished")]
@@ -75,7 +75,7 @@ struct ScrubCheckpoint {
     last: Option<(ScrubPass, u64)>,
 }
 
-/// Schedules this node's scrub: the repeated scan of all records for disk damage.
+/// Schedules this node's scrub: the repeated scan of all records for disk corruption.
 #[derive(Debug)]
 pub(crate) struct Scrub {
     requested_seq: u64,
@@ -90,14 +90,14 @@ pub(crate) struct Scrub {
     next_save: Instant,
     /// The earliest time at which the next page may be read.
     next_page_at: Instant,
-    /// Damaged records that have not been read again yet.
+    /// Corrupt records that have not been read again yet.
     reread_queue: VecDeque<RecordKey>,
     paused_until: Instant,
     rereads_in_flight: usize,
 }
 
 impl Scrub {
-    /// Goes on from the `stored` progress. If that is missing or damaged, a new pass begins.
+    /// Resumes from the `stored` progress. If that is missing or corrupt, a new pass begins.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
         let checkpoint: ScrubCheckpoint = stored.and_then(parse).unwrap_or_default();
@@ -138,12 +138,12 @@ impl Scrub {
         self.completed_seq >= request_seq
     }
 
-    /// The token at which the scrub goes on.
+    /// Returns the token at which the scrub continues.
     pub(crate) fn next_token(&self) -> u64 {
         self.pass.map_or(0, |pass| pass.next_token)
     }
 
-    /// Stores the progress from time to time, but not past a damaged record that waits for its second read.
+    /// Stores the progress periodically, except while corrupt records are waiting to be reread.
     pub(crate) fn save_if_due(&mut self, cx: &mut Cx<'_>) {
         if cx.now.mono < self.next_save || !self.is_idle() {
             return;
@@ -176,7 +176,7 @@ impl Scrub {
         self.reread_queue.is_empty() && self.rereads_in_flight == 0
     }
 
-    /// When the scrub's next step is due; None while it rereads damaged records.
+    /// When the scrub's next step is due; None while it rereads corrupt records.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         if !self.reread_queue.is_empty() {
             return Some(self.paused_until);
@@ -196,7 +196,7 @@ impl Scrub {
         });
     }
 
-    /// Counts a scanned page, and queues its damaged records for a second read.
+    /// Counts a scanned page, and queues its corrupt records for a second read.
     pub(crate) fn record_page(&mut self, records: usize, bytes: usize, corrupt: Vec<RecordKey>) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
@@ -206,7 +206,7 @@ impl Scrub {
         self.reread_queue.extend(corrupt);
     }
 
-    /// Counts a record towards its collection. The items of a collection follow each other.
+    /// Counts an item, and warns if its collection is too large. A collection's items are scanned in a row.
     pub(crate) fn count_collection_item(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
         let Some(ScrubPass {
             collection: (last, count),
@@ -228,7 +228,7 @@ impl Scrub {
         }
     }
 
-    /// Records that a page of `bytes` has brought the pass to `next_token`, and decides when it goes on.
+    /// Advances the pass to `next_token` after a page of `bytes`, and schedules the next page.
     pub(crate) fn advance(&mut self, cx: &Cx<'_>, next_token: u64, bytes: usize) {
         let Some(pass) = &mut self.pass else {
             return;
@@ -244,7 +244,7 @@ impl Scrub {
         }
     }
 
-    /// Records that the scan has read all records. The pass ends once the damaged ones have been
+    /// Records that the scan has read all records. The pass ends once the corrupt ones have been
     /// reread.
     pub(crate) fn on_scan_complete(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
@@ -258,7 +258,7 @@ impl Scrub {
         self.end_pass_if_done(cx);
     }
 
-    /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
+    /// Rereads a few corrupt records, if that is due. `recovering` is the number of recoveries in
     /// progress.
     pub(crate) fn reread_corrupt(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.reread_queue.is_empty() || cx.now.mono < self.paused_until {
@@ -278,7 +278,7 @@ impl Scrub {
         }
     }
 
-    /// Handles the result of rereading a damaged record.
+    /// Handles the result of rereading a corrupt record.
     pub(crate) fn handle_reread(
         &mut self,
         cx: &mut Cx<'_>,
@@ -340,7 +340,7 @@ impl Scrub {
     }
 }
 
-/// Returns the part of `scrub_period` that belongs to a page whose records span this many tokens.
+/// Returns the pause after a page that spans `tokens` tokens, so that a pass takes about `scrub_period`.
 fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     let (ring, limits) = (&cx.cluster.ring, cx.limits);
     let copies_of = |placement| {
@@ -355,7 +355,7 @@ fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
         .into_iter()
         .map(copies_of)
         .max();
-    // A node owns only a part of the tokens. A jump over those of other nodes gets the longest pause.
+    // Pace by the tokens that this node owns. A page that skips other nodes' tokens gets the maximum pause.
     let owned = (copies.unwrap_or(1) << u64::BITS) / ring.members().len().max(1) as u128;
     let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
     let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.scrub_pause);

@@ -4,13 +4,13 @@
 //! Subtrees with equal hashes need no further comparison. The initiating node runs a *session*:
 //!
 //! 1. Compare hashes from the root downwards to find the leaves that differ.
-//! 2. List the keys and version vectors in those leaves on both nodes. Leaves with many keys, such as a
-//!    large collection, are *walked* instead: the nodes compare hashes of chunks of records, and list
-//!    only the chunks that differ.
+//! 2. List the keys and version vectors in those leaves on both nodes. For leaves with many keys, such as a
+//!    large collection, the nodes first compare hashes of *subranges* (runs of adjacent records), and list
+//!    only the subranges that differ.
 //! 3. Pull and merge the records for which the peer has changes that this node lacks.
 //! 4. Push the records for which this node has changes that the peer lacks.
 //!
-//! `Session::advance` drives these steps. The tree is in `storage::merkle_trie`, which calls its hashes *sums*.
+//! `Session::advance` drives these steps. The tree is in `storage::merkle_trie`.
 //!
 //! Steps 1 and 2 have one request outstanding at a time, while the `RecordExchange` runs steps 3 and 4
 //! concurrently. If a session fails, the records that it has merged remain, and the next session finds
@@ -58,12 +58,12 @@ use crate::{
 
 /// Maximum number of passes (compare from the root down, then repair) in one session.
 const PASSES_MAX: u8 = 4;
-/// The most time that one read adds to the backoff of a leaf. A longer read has hung, which says nothing
-/// about the cost of the next walk, and must not delay a repair by a multiple of the hang.
+/// The maximum that one read contributes to a large leaf's backoff. A longer read is a disk stall, which does
+/// not predict the cost of the next comparison, and must not be multiplied into a long repair delay.
 const BACKOFF_READ_TIME_MAX: Duration = Duration::from_millis(100);
-/// Once this many keys differ, a replica is catching up, and the session gets the time of a transfer.
+/// Once this many keys differ, a replica is catching up, and the session is throttled like a transfer.
 const CATCH_UP_KEYS: u64 = 1_024;
-/// A step of such a session counts as one moved record for this many bytes of its messages.
+/// For throttling a catch-up session, this many bytes of messages count as one transferred record.
 const BYTES_PER_RECORD: usize = 256;
 /// The most leaves in a session's first batch. A slow disk could not list the largest batch in time, and
 /// every session would fail. So batches grow by `BATCH_GROWTH` only while the peer lists them fast.
@@ -76,7 +76,7 @@ const BATCH_GROWTH: u8 = 4;
 pub(super) struct Session {
     pub(super) peer: NodeId,
     pub(super) placement: Placement,
-    /// The depth by which the session numbers the leaves.
+    /// The tree depth when the session began, which determines the leaf numbers.
     pub(super) depth: Depth,
     pub(super) repair_seq: u64,
     pub(super) started_at: Instant,
@@ -93,19 +93,19 @@ pub(super) struct Session {
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
     pending_leaves: Vec<u32>,
     batch: Option<LeafBatch>,
-    /// The wide leaves that earlier sessions have walked a moment ago. `None` if an operator has asked.
+    /// Large leaves to skip because they were compared recently. `None` in a repair requested by an operator.
     backed_off: Option<BTreeSet<u32>>,
-    /// The wide leaves that this session has walked.
+    /// The large leaves that this session has compared by subranges.
     pub(super) subrangeed_leaves: BTreeSet<u32>,
     /// How long this node's store has read for the session.
     pub(super) read_time: Duration,
-    /// True if a leaf that differs was left alone.
+    /// True if a differing leaf was skipped because of its backoff.
     has_skipped: bool,
-    /// For the differing leaves with large collections: by how much the two nodes' sums have differed.
+    /// The difference between the two nodes' hashes, for each differing leaf with a large collection.
     hash_diffs: BTreeMap<u32, u64>,
-    /// Those of them in which no key has differed.
+    /// The entries of `hash_diffs` for leaves in which no differing key was found.
     unexplained_diffs: BTreeMap<u32, u64>,
-    /// Those in which the difference has then stayed the same.
+    /// Leaves being rehashed because the next pass found the same unexplained difference.
     rehashed_leaves: BTreeSet<u32>,
     suspect_leaves: Vec<u32>,
     phase: SessionPhase,
@@ -151,8 +151,8 @@ impl Session {
         SessionStatus::InProgress
     }
 
-    /// Descends one level: sends the hashes of the subtrees in `pending_subtrees`, which starts with the root. For each
-    /// hash that differs, the peer returns those of the children. Differing leaves are listed in batches.
+    /// Descends one level: sends the hashes of `pending_subtrees`, initially the root. For each hash that
+    /// differs, the peer returns the children's hashes. Differing leaves are listed in batches.
     fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
         if self.continue_batch(trees) {
             return SessionStatus::InProgress;
@@ -270,7 +270,7 @@ impl Session {
             .equal_leaves
             .retain(|leaf| diff.leaves.binary_search(leaf).is_err());
         if lists.iter().any(|list| list.is_incomplete) {
-            // Damage has left one node's key list incomplete. That node may hold a newer state of an
+            // Corruption has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
             diff.pulls.append(&mut diff.pushes);
             diff.pulls.sort_unstable();
@@ -389,7 +389,7 @@ impl Session {
         SessionStatus::InProgress
     }
 
-    /// Chooses the next range of the batch to list or to walk. Returns false if the batch is done.
+    /// Chooses the batch's next range to list or to compare by subranges. Returns false if the batch is done.
     fn continue_batch(&mut self, trees: &mut TreeContext<'_>) -> bool {
         let Some(batch) = &mut self.batch else {
             return false;
@@ -406,7 +406,7 @@ impl Session {
         }
         // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
         // write came in between. Rescan the leaves. For a large collection that costs too much, so the
-        // next pass first looks whether the difference has stayed.
+        // next pass first checks whether the difference persists.
         for leaf in &batch.equal_leaves {
             if let Some(difference) = self.hash_diffs.remove(leaf) {
                 self.unexplained_diffs.insert(*leaf, difference);
@@ -417,7 +417,7 @@ impl Session {
             }
         }
         self.suspect_leaves.truncate(BatchLimits::SAME_SITE.leaves);
-        // The next pass must meet a leaf again that could not be listed whole.
+        // Remember the large leaves so as to skip them, unless corruption left a listing incomplete.
         let ends = batch
             .subrange_leaves
             .iter()
@@ -430,7 +430,7 @@ impl Session {
         false
     }
 
-    /// Asks the peer for its keys or sums, or starts to read this node's.
+    /// Requests the peer's keys or subrange hashes, or starts to read the local ones.
     fn request_listing(&mut self, cx: &mut Cx<'_>, trees: &TreeContext<'_>) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
@@ -502,7 +502,7 @@ impl Session {
         SessionStatus::InProgress
     }
 
-    /// Goes on with this node's keys or sums.
+    /// Continues the comparison once the local keys or subrange hashes have been read.
     fn on_own_listing(&mut self, scan: LeafScan) {
         match &mut self.phase {
             SessionPhase::CompareSubranges { own, .. } => *own = scan.subranges,
@@ -529,7 +529,7 @@ impl Session {
         }
     }
 
-    /// Queues the chunks for listing whose sums differ from the peer's.
+    /// Queues a key listing for the subranges whose hashes differ from the peer's.
     fn compare_subranges(&mut self, theirs: &[u64]) -> SessionStatus {
         let phase = std::mem::replace(&mut self.phase, SessionPhase::CompareHashes);
         let (SessionPhase::CompareSubranges { mut after, own }, Some(batch)) =
@@ -537,7 +537,7 @@ impl Session {
         else {
             return SessionStatus::Failed("unexpected response type");
         };
-        // Each range costs a round trip. So one range covers the differing chunks that lie close together.
+        // Each listed range costs a round trip, so coalesce differing subranges that lie close together.
         let mut joins_before = 0;
         for (at, (until, hash)) in own.into_iter().enumerate() {
             let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
@@ -564,7 +564,7 @@ impl Session {
         ));
     }
 
-    /// Returns true if the session waits for the answer with this sender and id.
+    /// Returns true if the session waits for the response with this sender and id.
     pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
         let is_pending = self
             .request
@@ -573,7 +573,7 @@ impl Session {
         self.peer == from && (is_pending || self.exchange.expects_reply(id))
     }
 
-    /// Counts an answered request, and pauses as the governor says. Returns the time that the peer took.
+    /// Counts a response's bytes, and throttles the session. Returns the peer's processing time.
     fn record_response(
         &mut self,
         cx: &mut Cx<'_>,
@@ -585,7 +585,7 @@ impl Session {
         let took = now.since(request.sent_at).saturating_sub(round_trip);
         let received = response.estimated_size();
         self.stats.moved_bytes += received as u64;
-        // An answer with sums is small, however much was read for it.
+        // Throttle subrange hashes by time: the response is small, however much the peer had to read.
         let is_subrangeed = matches!(response, TreeMessage::Subranges { .. });
         let pause =
             if is_subrangeed || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
@@ -680,13 +680,13 @@ impl Session {
         }
     }
 
-    /// Has both nodes read a leaf again, because its sum or that of a section is wrong. The latter may hide a
-    /// key that differs, so the session does not agree.
+    /// Makes both nodes rescan a leaf, because its hash or a section's hash is wrong. A wrong section hash
+    /// may hide a differing key, so this session cannot end as in sync.
     fn rehash_leaf(&mut self, trees: &mut TreeContext<'_>, leaf: u32) {
         if self.rehashed_leaves.insert(leaf) {
             trees.forest.mark_for_rescan(leaf);
             self.suspect_leaves.push(leaf);
-            // The first request of that pass tells the peer.
+            // The first request of the next pass carries `suspect_leaves` to the peer.
             self.needs_another_pass = true;
         }
     }
@@ -754,7 +754,7 @@ enum SessionPhase {
         range: KeyRange,
         theirs: Option<KeyListing>,
     },
-    /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
+    /// Both nodes hash the subranges that follow `after`. This node goes first and chooses their ends.
     CompareSubranges {
         after: Option<RecordKey>,
         own: Vec<(Option<RecordKey>, u64)>,
@@ -766,7 +766,7 @@ enum SessionPhase {
 struct KeyListing {
     entries: Vec<LeafKey>,
     more: bool,
-    /// True if damage has kept the node from listing some of its keys.
+    /// True if corruption has kept the node from listing some of its keys.
     is_incomplete: bool,
 }
 
@@ -776,10 +776,10 @@ struct LeafBatch {
     leaves: Vec<u32>,
     /// The ranges whose keys are yet to be listed.
     ranges: VecDeque<KeyRange>,
-    /// Set if the keys after this one are yet to be walked.
+    /// Set if the keys after this one have yet to be compared by subranges.
     subrange_cursor: Option<RecordKey>,
-    /// The leaf of each chunk's end, once the walk has begun.
+    /// The leaf in which each subrange ends. `None` until the comparison by subranges begins.
     subrange_leaves: Option<Vec<u32>>,
-    /// The leaves in which no key has differed so far, unless damage has hidden some.
+    /// The leaves in which no differing key has been found. Cleared if corruption has hidden any keys.
     equal_leaves: Vec<u32>,
 }

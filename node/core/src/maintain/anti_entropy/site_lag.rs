@@ -24,7 +24,7 @@ const FORMAT: MetadataFormat = MetadataFormat {
 /// The pause between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// For each other site, a unix time in milliseconds: all that was written before is in both sites.
+/// For each remote site, the Unix time in milliseconds before which all writes have reached both sites.
 #[derive(Debug)]
 pub(crate) struct SiteLags {
     in_sync_at_ms: BTreeMap<String, u64>,
@@ -32,7 +32,7 @@ pub(crate) struct SiteLags {
 }
 
 impl SiteLags {
-    /// `stored` is the value on disk, if there is one. If it is damaged, the lags are unknown.
+    /// `stored` is the value on disk, if there is one. If it is corrupt, the lags are unknown.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
         Self {

@@ -69,7 +69,7 @@ impl AntiEntropy {
     }
 
     /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
-    /// During a network partition, each side must know this by itself.
+    /// Both sites track this, so that each can report its lag during a network partition.
     pub(super) fn record_peer_in_sync(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started_at);
@@ -82,7 +82,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns how far this node and its partners in each other site may differ.
+    /// Returns the replication lag between this node and its peers in each remote site.
     pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
         let mut sites: LiteMap<&str, Vec<&PairState>> = LiteMap::new();
         for ((peer, _), pair) in self

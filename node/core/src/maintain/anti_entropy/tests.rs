@@ -37,7 +37,7 @@ fn take_tree_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage
     })
 }
 
-/// Returns the answer of a peer that holds only the key `peer_key`, or gives back a `Pull` or `Push`.
+/// Returns the response of a peer that holds only `peer_key`. Returns a `Pull` or `Push` request as `Err`.
 fn peer_response(
     request: TreeMessage,
     peer_key: Option<&LeafKey>,
@@ -69,7 +69,7 @@ fn peer_response(
     })
 }
 
-/// Plays such a peer as `n2` in a comparison. Returns the first `Pull` or `Push` that the node sends.
+/// Simulates `n2`, holding only `peer_key`, in a comparison. Returns the node's first `Pull` or `Push`.
 fn run_until_transfer(
     fixture: &mut Fixture,
     peer_key: Option<&LeafKey>,

@@ -1,10 +1,10 @@
-//! Adds the rows of stored records, in the two cases in which writes have not done that.
+//! Backfills the table of due work from the stored records. This is needed in two cases:
 //!
-//! - The store has lost a block, which may have held any rows. The build reads all records.
-//! - The owners of counters have changed, so the shards of former owners can be folded. The build reads the
-//!   buckets of counters.
+//! - The store has lost a block, which may have held any rows. The backfill reads all records.
+//! - The owners of counters have changed, so the shards of former owners can be compacted. The backfill reads
+//!   the counter buckets.
 //!
-//! A build first stores that it has begun. Writes complete in order, so its scan then sees all earlier ones.
+//! A backfill first stores that it has begun. Writes complete in order, so its scan sees all earlier writes.
 
 use std::collections::BTreeSet;
 
@@ -23,22 +23,22 @@ use crate::{
 /// A step takes no more records once they have this many bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
-/// Which records have their rows: one of the constants, or else the [`hash_counter_owners`] for which all do.
+/// How complete the table is: a constant below, or the [`hash_counter_owners`] that it was built for.
 type BackfillState = u64;
 /// All records have their rows, and there is no bucket of counters. A new store begins with this.
 const NO_COUNTERS: BackfillState = 0;
 const ALL_BUT_COUNTERS: BackfillState = 1;
 const NOT_BUILT: BackfillState = 2;
 
-/// What a build has not read yet.
+/// The part of the store that a backfill has yet to read.
 #[derive(Clone, Debug)]
 struct RemainingScan {
-    /// The last one is being read. `None` stands for all buckets.
+    /// The buckets to read, starting from the end of the list. `None` stands for all buckets.
     buckets: Vec<Option<BucketId>>,
     from: Bytes,
 }
 
-/// Whether the table is complete, and the work on it if not.
+/// Tracks whether the table of due work is complete, and the progress of the scan that completes it.
 #[derive(Debug)]
 pub(super) struct Backfill {
     current: BackfillState,
@@ -77,7 +77,7 @@ impl Backfill {
 
     pub(super) fn invalidate_on_disk(&self, loss: RecordLoss) -> Write {
         state_write(match loss {
-            // A build since the gap opened still holds, because refilled records bring their rows.
+            // A backfill made since the loss stays valid, because refetched records add their own rows.
             RecordLoss::Gap(_) => self.current,
             RecordLoss::Quarantine => NOT_BUILT,
         })
@@ -91,7 +91,7 @@ impl Backfill {
 
     /// Returns the next store command, if there is work.
     pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<MaintenanceStep> {
-        // A build must not take the last disk space.
+        // A backfill must not use up the last free disk space.
         if self.current == self.target || cx.cluster.host_status.disk_low {
             return None;
         }
@@ -123,7 +123,7 @@ impl Backfill {
         ))
     }
 
-    /// Returns the batch with the rows of a page of records.
+    /// Returns the write that adds the due-work rows for a page of records.
     pub(super) fn on_page(
         &mut self,
         cx: &Cx<'_>,
@@ -162,7 +162,7 @@ impl Backfill {
         MaintenanceStep::Write(batch)
     }
 
-    /// Handles a batch that the store has applied. Returns true if it has completed the build.
+    /// Handles a completed write. Returns true if the backfill is now complete.
     pub(super) fn on_written(&mut self) -> bool {
         self.remaining = self.after_batch.take();
         let is_complete = self

@@ -1,7 +1,7 @@
-//! Decides which rows of one kind are read next.
+//! Tracks which rows of the table of due work are read next.
 //!
-//! The rows are read in passes. A pass begins at the oldest row that may be left, so it does not walk over
-//! the engine's markers of the rows that earlier passes have deleted. A new process begins at zero.
+//! The rows are read in passes. A pass begins at the oldest row that may still exist, to avoid scanning the
+//! storage engine's deletion markers from earlier passes. A new process begins at time zero.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) struct DueCursor {
     start_second: u64,
     /// The oldest second with a row whose work may have failed, and when it is read again.
     retry: Option<(u64, Instant)>,
-    /// What the pass in progress has not read yet.
+    /// The range that the current pass has yet to read.
     pub(super) remaining: Option<StoreRange>,
 }
 

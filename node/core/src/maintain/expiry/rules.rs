@@ -1,4 +1,4 @@
-//! Decides which rows a record has, when they are due, and which owner acts on them.
+//! Decides which cleanup a record needs, when it is due, and which owner performs it.
 
 use smallvec::SmallVec;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Returns the needs of a record. A plain value without a ttl has none.
+/// Returns the cleanup that a record needs, and when. A plain value without a TTL needs none.
 pub(super) fn pending_maintenance(
     cluster: &Cluster,
     key: &RecordKey,
@@ -52,7 +52,7 @@ pub(super) fn pending_maintenance(
 /// Returns the first second whose rows are not due yet.
 ///
 /// The removal of a value cannot be undone, so it must not depend on this node's clock. It needs the clocks
-/// of a majority, and waits until no trusted clock still shows the value.
+/// of a majority, and waits until the value has expired by every trusted clock.
 pub(super) fn due_horizon(cx: &Cx<'_>, kind: DueKind) -> u64 {
     let past_ms = match kind {
         DueKind::Expiry => cx.time_lower_bound_ms(),

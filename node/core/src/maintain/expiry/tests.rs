@@ -1,4 +1,4 @@
-//! Tests of the table of due work, on a node whose scrub rests.
+//! Tests of the table of due work, on a node whose scrub is paused.
 
 use super::*;
 use crate::{

@@ -30,7 +30,7 @@ pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     Some(touched_at_ms) <= cutoff_ms(cx)
 }
 
-/// True if a record has a value, and enough obsolete version vector entries to be worth a round.
+/// True if a record has a value, and enough obsolete version vector entries to be worth a GC round.
 pub(crate) fn has_long_vector(limits: &Limits, state: &VersionSet) -> bool {
     limits.prunable_actors_min <= state.prunable_actors().len() && !state.is_all_tombstones()
 }
@@ -43,7 +43,7 @@ pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeU
         .collect()
 }
 
-/// Returns the digest and the goal that a key's first owner should propose now, if any.
+/// Returns the record digest and the GC action that a key's first owner should propose now, if any.
 pub(crate) fn proposal(
     cx: &Cx<'_>,
     key: &RecordKey,

@@ -1,7 +1,7 @@
 //! Handles the messages of tombstone GC rounds, and decides whether this node accepts a round's fence.
 //!
-//! A fence raises the GC epoch of a slot, so that the node refuses records that were read earlier. The node
-//! answers the fence once the new GC epoch is durable.
+//! A fence raises the GC epoch of a slot, so that the node rejects records that were read earlier. The node
+//! acknowledges the fence once the new GC epoch is durable.
 //!
 //! Not decided here: how GC epochs are stored and put into force (`lifecycle::gc_epochs`).
 
@@ -25,7 +25,7 @@ use crate::{
 };
 
 impl TombstoneGc {
-    /// Handles a tombstone GC message. If it is an acceptable fence (a request to refuse records
+    /// Handles a tombstone GC message. If it is an acceptable fence (a request to reject records
     /// read before now), returns the new GC epoch that the caller must store. `clean` is
     /// true if this node holds only records that it owns.
     pub(crate) fn on_message(
@@ -60,7 +60,7 @@ impl TombstoneGc {
                     Err(readiness) => respond_to_fence(cx, from, id, readiness),
                 }
             }
-            // The node passes `Behind` messages to the `lifecycle` module, so none arrives here.
+            // The node routes this message to the `lifecycle` module, so it never arrives here.
             GcMessage::StaleGcEpoch { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 let body = ReplyBody::Message(Message::Gc { id, body });
@@ -70,7 +70,7 @@ impl TombstoneGc {
         None
     }
 
-    /// Answers a GC request to raise the GC epoch, once the new value is on disk. `first` is true if this
+    /// Responds to a request to raise the GC epoch, once the new value is on disk. `first` is true if this
     /// disk write is the one that raised it.
     pub(crate) fn on_fence_stored(
         &mut self,
@@ -83,7 +83,7 @@ impl TombstoneGc {
         if let Some((from, id, epoch)) = raise.fence {
             let readiness = readiness(cx, epoch, clean);
             // A concurrent GC round may have stored a higher GC epoch for the same key
-            // range. Then this round's request is refused.
+            // range. Then this round's request is rejected.
             let current = first || cx.replica.gc_epochs.of_slot(slot) == gc_epoch;
             let hints = holds_hint(cx, slot);
             let readiness = if readiness != GcReadiness::Ready {

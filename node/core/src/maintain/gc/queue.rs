@@ -21,22 +21,22 @@ pub(crate) struct GcQueue {
 }
 
 impl GcQueue {
-    /// True if a page of candidates fits, and those of an abandoned round. Neither is larger than a round.
+    /// True if the queue has space for a page of new candidates, plus the candidates of an abandoned round.
     pub(crate) const fn has_capacity(&self) -> bool {
         self.count + 2 * ROUND_KEYS_MAX <= CANDIDATES_MAX
     }
 
-    /// True if so many keys wait that the table of due work may soon have to wait too.
+    /// True if the queue is more than half full, and so may soon block the search for candidates.
     pub(crate) const fn has_backlog(&self) -> bool {
         self.count > CANDIDATES_MAX / 2
     }
 
-    /// Drops the candidates of a slot. Their rows of due work bring them back in the next pass.
+    /// Drops the candidates of a slot. The next pass over the table of due work queues them again.
     pub(crate) fn forget_slot(&mut self, slot: u8) {
         self.count -= self.waiting.remove(&slot).map_or(0, |keys| keys.len());
     }
 
-    /// Queues the digest and the goal to propose for a key, in place of earlier ones.
+    /// Queues the digest and action to propose for a key, replacing any earlier proposal.
     pub(crate) fn enqueue(&mut self, key: RecordKey, proposal: (u128, GcAction)) {
         let slot = self.waiting.entry(slot_of(key.token)).or_default();
         self.count += usize::from(slot.insert(key, proposal).is_none());
@@ -89,8 +89,8 @@ impl GcQueue {
     }
 }
 
-/// Maximum number of keys in one GC round. Each round's fence delays the writes in its slot, and a
-/// collection lies in one slot.
+/// Maximum number of keys in one GC round. Rounds are large because each delays the writes in its slot (token
+/// range), and all items of a collection lie in one slot.
 pub(crate) const ROUND_KEYS_MAX: usize = 1_024;
 /// A GC round takes no more keys once they have this many bytes.
 const ROUND_BYTES_MAX: usize = 512 << 10;

@@ -1,8 +1,8 @@
 //! The initiator of garbage collection: runs one round at a time, through vote, fence and commit.
 //!
-//! The initiator keeps all state of a round. It resends unanswered requests a few times, and then
-//! abandons the round. That is harmless: raised GC epochs stay raised, and records that were
-//! not deleted stay. The keys wait for another round, or their rows of due work bring them back.
+//! The initiator keeps all state of a round. It resends outstanding requests a few times, and then abandons
+//! the round. That is harmless: raised GC epochs stay raised, and undeleted records remain. The keys are
+//! requeued, either directly or from the table of due work.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,7 +35,7 @@ const RESEND_MIN: Duration = Duration::from_millis(250);
 enum GcStep {
     Vote,
     Fence,
-    /// The second vote. Only counters need it, before their old shards are summed up.
+    /// The second vote. Only counter compaction needs it.
     VoteAgain,
     Commit,
 }
@@ -64,14 +64,14 @@ struct GcRound {
     /// The indexes of the keys on which an owner has voted no.
     rejected_keys: BTreeSet<usize>,
     started_at: Instant,
-    /// When the round is abandoned, unless the current step has all its answers.
+    /// When the round is abandoned, unless the current step has all its responses.
     deadline: Instant,
 }
 
 /// Starts tombstone GC rounds for the keys whose first owner is this node.
 #[derive(Debug)]
 pub(crate) struct TombstoneGc {
-    /// Answers the GC requests of all initiators, this node included.
+    /// Responds to the GC requests of all initiators, including this node.
     pub(crate) voter: GcVoter,
     pub(crate) candidates: GcQueue,
     round: Option<GcRound>,
@@ -123,7 +123,7 @@ impl TombstoneGc {
         self.abandon_round(cx, unresponsive, "is not responding");
     }
 
-    /// Abandons the current GC round, because answers under the previous ring no longer count.
+    /// Abandons the current GC round, because responses under the previous ring no longer count.
     pub(crate) fn on_ring_changed(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
             self.abandon_round(cx, cx.cluster.me, GcReadiness::MovingData.as_str());
@@ -151,7 +151,7 @@ impl TombstoneGc {
             return self.report_blocked(cx, *down, "is not up");
         }
         // A node outside the ring still has records to hand over, perhaps acknowledged writes.
-        // After a GC round the owners would refuse these records as outdated, so wait.
+        // After a GC round the owners would reject these records as outdated, so wait.
         if let Some(node) = departed {
             self.next_round_at = cx.now.mono + BLOCKED_BACKOFF;
             return self.report_blocked(cx, node, HANDOFF_PENDING_REASON);
@@ -196,7 +196,7 @@ impl TombstoneGc {
         self.round = Some(round);
     }
 
-    /// Handles a member's answer to the vote, fence or commit request of the current GC round.
+    /// Handles a member's response to the vote, fence or commit request of the current GC round.
     pub(crate) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         let Some(round) = &mut self.round else {
             return;
@@ -240,7 +240,7 @@ impl TombstoneGc {
             _ => return,
         };
         if readiness != GcReadiness::Ready {
-            // Hints block only their slot, so a backlog in the others need not wait for long.
+            // Hints block only this slot (token range), so move on to the other slots soon.
             let is_urgent = readiness == GcReadiness::HasHints && self.candidates.has_backlog();
             self.abandon_round(cx, from, readiness.as_str());
             if is_urgent {
@@ -254,7 +254,7 @@ impl TombstoneGc {
         }
     }
 
-    /// Starts the next step (fence or commit) of the GC round, once all members have answered.
+    /// Starts the next step (fence or commit) of the GC round, once all members have responded.
     fn advance_round(&mut self, cx: &mut Cx<'_>) {
         let Some(round) = &mut self.round else {
             return;
@@ -270,7 +270,7 @@ impl TombstoneGc {
         match round.step {
             GcStep::Vote => {
                 // All owners hold exactly these records. Choose a GC epoch above every member's, so that they
-                // will refuse all copies of records that were read before now.
+                // will reject all copies of records that were read before now.
                 round.gc_epoch = round.gc_epoch.next(round.epoch);
                 let members = cx.cluster.ring.members().iter();
                 round.begin_step(cx, GcStep::Fence, members.map(|member| member.id));
@@ -279,7 +279,7 @@ impl TombstoneGc {
                 round.begin_step(cx, GcStep::VoteAgain, round.owners(is_counter_compaction));
             }
             GcStep::Fence | GcStep::VoteAgain => {
-                // All members now refuse older copies of these records, so the owners may delete
+                // All members now reject older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_counter_compaction) {
                     cx.out
@@ -302,7 +302,7 @@ impl TombstoneGc {
             let mut pause = cx
                 .governor
                 .untracked_pause(took.saturating_sub(network_time));
-            // A backlog means that clients delete faster than the governor lets the node collect.
+            // Throttle less during a backlog: clients are deleting faster than tombstones are purged.
             if self.candidates.has_backlog() {
                 pause = pause.min(took * 3);
             }
@@ -323,7 +323,7 @@ impl TombstoneGc {
         });
     }
 
-    /// Returns who keeps this node from collecting the keys that wait, if anybody does.
+    /// Returns the node that is blocking garbage collection, if any, and why.
     pub(crate) fn blocker(&self, cluster: &Cluster) -> Option<GcBlocker> {
         let Blocker {
             node,
@@ -345,7 +345,7 @@ impl TombstoneGc {
             return;
         };
         if self.candidates.has_backlog() {
-            // A slot that stays blocked would fill the queue, and keep all others out.
+            // Otherwise a slot that stays blocked would fill the queue and starve the other slots.
             self.candidates.forget_slot(round.slot);
         } else if !matches!(round.step, GcStep::Commit) {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
@@ -355,7 +355,7 @@ impl TombstoneGc {
 }
 
 impl GcRound {
-    /// Returns the owners of the `filter` keys.
+    /// Returns the owners of the keys that satisfy `filter`.
     fn owners(&self, filter: impl Fn(&RoundKey) -> bool) -> BTreeSet<NodeId> {
         let keys = self.keys.iter().filter(|key| filter(key));
         keys.flat_map(|key| &key.owners).copied().collect()
@@ -372,7 +372,7 @@ impl GcRound {
             .collect()
     }
 
-    /// Sends the requests of a step. Each of the `members` must answer, within four attempts.
+    /// Sends the requests of a step. Each of the `members` must respond within four attempts.
     fn begin_step(
         &mut self,
         cx: &mut Cx<'_>,
@@ -390,7 +390,7 @@ impl GcRound {
             .called_nodes()
             .map(|node| cx.rpc_timeout(node))
             .max();
-        // A member reads or writes many records before it answers.
+        // Allow extra time, because a member reads or writes many records before it responds.
         let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
         self.calls.set_timer(cx, ResendTimer::new(pause));
         self.deadline = cx.now.mono + pause * 10;

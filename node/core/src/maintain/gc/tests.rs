@@ -56,7 +56,7 @@ fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
     fixture.advance_ms(1_100);
 }
 
-/// Takes the questions and answers about garbage collection that the node has sent.
+/// Takes the GC requests and responses that the node has sent.
 fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
     fixture.take_sent(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
@@ -64,7 +64,7 @@ fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> 
     })
 }
 
-/// Makes a member answer the node's GC request with agreement.
+/// Simulates a member that agrees to the node's GC request.
 fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId, GcMessage))) {
     let readiness = GcReadiness::Ready;
     let body = match request {
@@ -79,7 +79,7 @@ fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId,
     fixture.receive_from(from, Message::Gc { id, body });
 }
 
-/// Delivers another member's GC request to the node, and returns the node's answer, if any.
+/// Delivers another member's GC request to the node, and returns the node's response, if any.
 fn send_request(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
     fixture.receive(from, Message::Gc { id, body });
@@ -164,8 +164,8 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
     assert!(fixture.stored(&key).is_some());
 }
 
-/// Returns a node that has proposed to fold the only shard of a counter, which a fallback has made, and the
-/// key. The owners have agreed, and all members are fenced.
+/// Returns a node that has proposed to compact a counter's only shard, written by a fallback, and the
+/// counter's key. The owners have agreed, and all members have raised their GC epochs.
 fn with_fenced_compaction() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
@@ -196,7 +196,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
     fixture.advance_ms(1_100);
     for _ in ["vote", "fence"] {
         let mut requests = take_gc_messages(&mut fixture);
-        // Questions that were repeated come last.
+        // Ignore retransmitted requests, which come last.
         requests.truncate(2);
         for request in requests {
             accept_request(&mut fixture, request);
@@ -322,7 +322,7 @@ fn voter_rejects_tombstone_below_minimum_age() {
         ..
     } = commit(&fixture, &key)
     else {
-        unreachable!("it is one");
+        unreachable!("the helper returns a commit message");
     };
     for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
         fixture.node.shared.cluster.limits.tombstone_age = age;
@@ -390,7 +390,7 @@ fn same_gc_fence_from_second_initiator_is_rejected() {
     assert_eq!(
         send(2),
         Some(fenced(GcReadiness::Ready)),
-        "its answer was lost"
+        "its response was lost"
     );
     assert_eq!(send(3), Some(fenced(GcReadiness::StaleGcEpoch)));
 }
@@ -445,7 +445,7 @@ fn gc_voter_limits_concurrent_requests() {
     }
     fixture.hold_disk();
     let GcMessage::Commit { slot, .. } = commit(&fixture, &key) else {
-        unreachable!("it is one");
+        unreachable!("the helper returns a commit message");
     };
     for key in &keys {
         let mut commit_request = commit(&fixture, key);

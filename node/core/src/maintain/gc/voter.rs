@@ -1,6 +1,6 @@
 //! The member's side of garbage collection: votes, and deletes records when a round commits.
 //!
-//! The member checks each GC request against its current ring, and answers a repeated request again.
+//! The member checks each GC request against its current ring, and also responds to retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ use crate::{
     storage::{RecordKey, identity::lifecycle::Lifecycle},
 };
 
-/// Maximum number of GC vote and commit requests that wait for the local replica at once.
+/// Maximum number of GC vote and commit requests that wait for the local replica at a time.
 const TASKS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ enum VoterWork {
         slot: u8,
         proposed: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
-        /// The highest Paxos round or version among the strongly consistent keys to collect. The new GC epoch
+        /// The highest Paxos round or version among the strongly consistent keys to purge. The new GC epoch
         /// must not be lower, because a deleted key's rounds and versions restart from it.
         min_gc_epoch: u64,
         /// True for the second vote, which only counters need.
@@ -56,7 +56,7 @@ struct VoterTask {
     work: VoterWork,
 }
 
-/// Prepares this member's answers to the vote and commit requests of tombstone GC.
+/// Prepares this member's responses to the vote and commit requests of tombstone GC.
 #[derive(Debug, Default)]
 pub(crate) struct GcVoter {
     tasks: BTreeMap<u64, VoterTask>,
@@ -64,17 +64,17 @@ pub(crate) struct GcVoter {
     /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
     /// value.
     last_fences: LiteMap<u8, (NodeId, GcEpoch)>,
-    /// For each slot and initiator, the last damage that this node had found at its first vote.
+    /// For each slot and initiator, the latest corruption that this node had detected when it first voted.
     corruption_at_vote: LiteMap<(u8, NodeId), CorruptionId>,
 }
 
 impl GcVoter {
-    /// Returns the number of GC requests that this node is answering, and the limit on that number.
+    /// Returns the number of GC requests in progress, and the limit on that number.
     pub(crate) fn usage(&self) -> (usize, usize) {
         (self.tasks.len(), TASKS_MAX)
     }
 
-    /// Starts answering a vote or a commit. If `TASKS_MAX` are in progress, drops the request; the
+    /// Starts to serve a vote or a commit. If `TASKS_MAX` are in progress, drops the request; the
     /// initiator retries.
     pub(crate) fn on_vote_or_commit(
         &mut self,
@@ -96,7 +96,7 @@ impl GcVoter {
                 is_second_vote: again,
                 ..
             } => {
-                // A record that was damaged between two votes may have passed on a state without the first.
+                // A record corrupted between the two votes may have been replicated without the first vote.
                 let corruption = cx.replica.last_corruption();
                 let is_invalidated =
                     again && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
@@ -283,7 +283,7 @@ impl GcVoter {
     }
 
     /// Checks a GC request to raise the GC epoch of a slot. Returns true if it has to be stored, false if it
-    /// is in force already, and `Err` to refuse.
+    /// is in force already, and `Err` to reject.
     pub(crate) fn check_fence(
         &self,
         cx: &Cx<'_>,
@@ -314,7 +314,7 @@ impl GcVoter {
     }
 }
 
-/// True if this node's record is identical to the one proposed for GC, and may be collected.
+/// True if this node's record is identical to the one proposed for GC, and is eligible.
 fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -> bool {
     let LocalRecord::Present(stored) = local_state else {
         return false;
@@ -336,7 +336,7 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
         && digest(version_set) == candidate.digest
 }
 
-/// Returns the lowest GC epoch under which this key may be collected: the larger of its Paxos round and its
+/// Returns the lowest GC epoch under which this key may be purged: the larger of its Paxos round and its
 /// version, or zero if it is not strongly consistent. The version is taken relative to the bucket's version
 /// floor, because a recreated key starts at floor plus GC epoch.
 fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {

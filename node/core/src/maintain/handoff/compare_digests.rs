@@ -1,8 +1,8 @@
-//! The first step of a cleanup's handoff: finds out which records of a page the owners already have.
+//! The first step of a cleanup's handoff: finds out which records of a batch the owners already have.
 //!
-//! Each owner receives one digest, the sum of the hashes of its records in the page, and scans their key
+//! Each owner receives one digest, the sum of the hashes of its records in the batch, and scans their key
 //! range. If its own digest differs, it replies with the hash of each record. A write since the ring change
-//! therefore causes one record to be sent, and not the whole page.
+//! therefore causes one record to be sent, and not the whole batch.
 
 use bytes::Bytes;
 use litemap::LiteMap;
@@ -19,7 +19,7 @@ use crate::{
     storage::scan::{StoreRange, bucket_of, token_of},
 };
 
-/// The most records that an owner scans for one request. Its range may have more records than the page.
+/// The most records that an owner scans for one request. Its range may have more records than the batch.
 const SCANNED_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
 
 /// A record that an owner has not compared yet.
@@ -27,25 +27,25 @@ const SCANNED_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
 struct HashedRecord {
     store_key: Bytes,
     hash: u64,
-    /// The record's position in the page.
+    /// The record's position in the batch.
     position: usize,
 }
 
-/// What one reply has proved.
+/// The records that one owner's reply has confirmed.
 #[derive(Debug)]
 pub(super) struct ConfirmedRecords {
     pub(super) owner: NodeId,
-    /// The positions in the page of the records that the owner has on disk.
+    /// The positions in the batch of the records that the owner has on disk.
     pub(super) positions: Vec<usize>,
     /// The share of its time that the owner grants to handoffs, in thousandths.
     pub(super) time_share: u32,
 }
 
-/// The comparison of one page with all its owners.
+/// The comparison of one batch with all its owners.
 #[derive(Debug)]
 pub(super) struct DigestComparison {
     pub(super) calls: Gather<ReadRange, ()>,
-    /// In the order of their keys.
+    /// The records that each owner is comparing, in key order.
     records: LiteMap<NodeId, Vec<HashedRecord>>,
 }
 
@@ -106,7 +106,7 @@ impl DigestComparison {
         self.records.insert(owner, records);
     }
 
-    /// Handles an owner's reply. A refusal confirms nothing, so that owner is sent all its records.
+    /// Handles an owner's reply. A rejection confirms nothing, so that owner is sent all its records.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<ConfirmedRecords> {
         let (owner, page) = self.calls.accept(cx, reply)?;
         self.calls.record(owner, ());
@@ -124,8 +124,8 @@ impl DigestComparison {
             return None;
         };
         if hashes != [digest(&records)] {
-            // The scan may have spent its limit on partitions between those of the page. If it has not even
-            // left the first partition, that has so many other records that sending is cheaper than scanning.
+            // The owner's scan may have hit its limit in unrelated partitions, so continue after `stop`. Skip
+            // the rest of the first partition: if the scan stopped there, sending is cheaper.
             if let Some(stop) = stop {
                 let partitions = cx.cluster.ring.partitions();
                 let partition = |key: &Bytes| partitions.of(Token::new(token_of(key))).0;

@@ -1,15 +1,15 @@
-//! Congestion control for handoffs: halves the page size on backpressure, and otherwise increases it
+//! Congestion control for handoffs: halves the batch size on backpressure, and otherwise increases it
 //! gradually.
 //!
-//! A record's handoff succeeds only if all recipients accept it. When a page overflows their queues,
+//! A record's handoff succeeds only if all recipients accept it. When a batch overflows their queues,
 //! each recipient may accept a different subset, so that almost no record succeeds. Retrying the same
-//! page later would overflow the queues again, which is why the page must shrink.
+//! batch later would overflow the queues again, which is why the batch must shrink.
 
 use crate::{
     effect::notice::HandoffOutcome, message::handoff::HANDOFF_RECORDS_MAX, model::limits::Limits,
 };
 
-/// Maximum number of pages on their way.
+/// Maximum number of batches in flight.
 const BATCHES_MAX: usize = 4;
 
 /// The congestion window.
@@ -25,7 +25,7 @@ impl CongestionWindow {
         }
     }
 
-    /// Takes account of the outcomes of a page.
+    /// Adjusts the window to the outcomes of a batch.
     pub(crate) fn record_batch(&mut self, outcomes: &[HandoffOutcome]) {
         let is_congested = |outcome: &HandoffOutcome| {
             matches!(
@@ -40,12 +40,12 @@ impl CongestionWindow {
         };
     }
 
-    /// How many records the next page may have; at least 1.
+    /// How many records the next batch may have; at least 1.
     pub(crate) fn records_max(&self, limits: &Limits) -> usize {
         self.records.min(limits.keys_per_slice())
     }
 
-    /// How many pages may be on their way. Only pages of the full size are pipelined.
+    /// How many batches may be in flight. Only full-size batches are pipelined.
     pub(crate) const fn batches_max(&self) -> usize {
         if self.records == HANDOFF_RECORDS_MAX {
             BATCHES_MAX

@@ -1,4 +1,4 @@
-//! The receiving side of a handoff: merges a page of records, syncs them to disk in one write, and
+//! The receiving side of a handoff: merges a batch of records, syncs them to disk in one write, and
 //! returns a receipt.
 //!
 //! The sender may include a record's hash instead of its contents. If the local record has that hash,
@@ -27,10 +27,10 @@ use crate::{
     storage::{format, gc_epochs::slot_of},
 };
 
-/// Maximum number of pages that a node receives at once.
+/// Maximum number of batches that a node receives concurrently.
 const BATCHES_MAX: usize = 32;
 
-/// Starts to merge a page that `sender` hands off.
+/// Starts to merge a batch that `sender` hands off.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -78,12 +78,12 @@ struct ReceiveHandoffOp {
     sender: NodeId,
     id: RpcId,
     records: Vec<HandoffRecord>,
-    /// The receipt. A verdict stays `Durable` unless something fails, so it holds only once no job is open.
+    /// One verdict per record. Each starts as `Durable`, so they are valid only once all jobs have ended.
     verdicts: Vec<(WriteAck, VersionVector)>,
-    /// False while the records that came as hashes are read.
+    /// False while the node is reading its own copies of the records that were sent only as hashes.
     is_merging: bool,
     pending_jobs: usize,
-    /// The slots whose GC epoch the holder has been sent.
+    /// The slots for which the sender has already been sent this node's newer GC epoch.
     stale_slots: BTreeSet<u8>,
     deadline: Instant,
 }
@@ -205,12 +205,12 @@ impl Operation for ReceiveHandoffOp {
                 self.on_job_done(cx, number as usize, done);
                 self.advance(cx)
             }
-            // This node may have lost the keys, or its copies may no longer count.
+            // This node may no longer own the keys, or its copies may no longer count towards quorums.
             Input::ConfigChanged => {
                 cx.reject_stale_epoch(self.sender, self.id);
                 Flow::Finished
             }
-            // The holder has given up.
+            // The sender has timed out too, so no receipt is needed.
             Input::Timeout if self.deadline <= cx.now.mono => Flow::Finished,
             Input::Timeout
             | Input::Reply(_)

@@ -1,4 +1,4 @@
-//! Pages of handoffs on both sides, and when a cleanup runs.
+//! Tests of sending and receiving handoff batches, and of when a cleanup runs.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -27,7 +27,7 @@ use crate::{
     storage::Table,
 };
 
-/// How many records of a burst an owner takes.
+/// How many records of a batch an overloaded owner accepts.
 const ACCEPTED_PER_BATCH: usize = 4;
 
 /// Returns a node, a configuration in which `n5` has left, and 200 keys that the node does not own there.
@@ -67,7 +67,7 @@ fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<W
     fixture.receive_from(owner, Message::Receipt { id, reply });
 }
 
-/// Plays the owners for 30 seconds. Each takes another few records of a page, and refuses the rest.
+/// Simulates overloaded owners for 30 seconds. Each accepts a different small part of every batch.
 fn run_overloaded_owners(fixture: &mut Fixture) {
     for _ in 0..600 {
         fixture.advance_ms(50);
@@ -80,7 +80,7 @@ fn run_overloaded_owners(fixture: &mut Fixture) {
     }
 }
 
-/// Returns a node that has just lost 200 records with this value.
+/// Returns a node that holds 200 records with this value, and has just ceased to own them.
 fn former_owner(value: &str) -> Fixture {
     let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {

@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 
 use crate::{message::RpcId, model::gc_epoch::GcEpoch};
 
-/// Maximum number of peers' requests for hints that this node handles at once.
+/// Maximum number of peers' requests for hints that this node handles at a time.
 pub(crate) const LOOKUPS_MAX: usize = 1_024;
 
 /// A peer's request for all hints of a key.

@@ -17,8 +17,8 @@ use crate::{
     storage::{RecordKey, format},
 };
 
-/// Maximum size of the hints in one answer. All hints of a key have to fit, or a read cannot rely
-/// on the answer.
+/// Maximum size of the hints in one response. All hints of a key have to fit, or a read cannot rely
+/// on the response.
 const LOOKUP_BYTES_MAX: usize = RESPONSE_BYTES_MAX / 2;
 
 impl HintedHandoff {

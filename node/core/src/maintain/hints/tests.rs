@@ -49,7 +49,7 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
     (fixture, owner)
 }
 
-/// Waits until the node sends the hint, answers with receipts for `vector`, and returns the receivers.
+/// Waits until the node sends the hint, responds with receipts for `vector`, and returns the recipients.
 fn deliver(fixture: &mut Fixture, vector: &VersionVector) -> Vec<NodeId> {
     let mut attempts = (0..1_000).map(|_| {
         fixture.advance_ms(10);

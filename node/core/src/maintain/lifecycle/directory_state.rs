@@ -119,19 +119,19 @@ pub(crate) struct Registration {
     pub(crate) stored_identity: Identity,
     /// Members that have confirmed to this process that its data directory is no copy or rollback.
     pub(crate) confirmed_by: BTreeSet<NodeId>,
-    /// When members of a large cluster were last asked for that.
+    /// When this process last announced itself to each member. Used only in large clusters.
     pub(crate) announced_at: LiteMap<NodeId, Instant>,
-    /// Members whose last answer said that their copies count towards read quorums.
+    /// Members whose last response said that their copies count towards read quorums.
     pub(crate) serving_reads: BTreeSet<NodeId>,
-    /// The newest ring epoch that a member has answered with.
+    /// The newest ring epoch that a member has reported.
     pub(crate) newest_epoch: RingEpoch,
-    /// The data directory's previous uuid, which this process gave up when a member refused it.
+    /// The data directory's previous uuid, which this process abandoned when a member rejected it.
     pub(crate) previous_uuid: Option<NodeUuid>,
     pub(crate) started_at: Instant,
     pub(crate) next_announce_at: Instant,
     pub(crate) incarnation_due: Instant,
     pub(crate) last_write_count: u64,
-    /// The next announcement passes on what is known of the members after this one.
+    /// The next announcement gossips the `incarnation_table` entries of the members after this one.
     pub(crate) gossip_cursor: NodeId,
 }
 
@@ -174,7 +174,7 @@ impl Registration {
         matches!(self.state, RegistrationState::ChangingUuid { .. })
     }
 
-    /// True if the answers of this process may count: the members, or those of its site, have accepted it.
+    /// True if a majority of the ring or of this site has confirmed the data directory, so it may serve.
     pub(crate) const fn may_serve(&self) -> bool {
         self.is_accepted() || matches!(self.state, RegistrationState::AcceptedInSite)
     }
@@ -236,7 +236,7 @@ impl Quarantine {
         }
     }
 
-    /// When to retry a quarantine write that the full disk has refused; otherwise far in the future.
+    /// When to retry a quarantine write that the full disk has rejected; otherwise far in the future.
     pub(crate) const fn next_timeout(&self) -> Instant {
         self.retry_at
     }
@@ -332,9 +332,9 @@ impl RedundancyCheck {
 /// True if the live record `replica` contains every version of the quarantined record, and its version vector
 /// covers the quarantined record's version vector.
 ///
-/// A record that was quarantined because of corruption only stands in for its lost successors. Once its gap
-/// is closed, it is also redundant if the live record supersedes it. A higher ballot does not show that,
-/// because a strong key starts from nothing after an accepted loss.
+/// A record quarantined because of corruption is kept only as a substitute for newer, lost versions. Once the
+/// lost range is refilled, it is also redundant if the live record supersedes it. Strong keys are excluded:
+/// they restart empty after an accepted loss, so a higher ballot proves nothing.
 pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes, gaps: &[Gap]) -> bool {
     let decoded = QuarantineKey::parse(key).and_then(|QuarantineKey { key, .. }| {
         let (reason, record) = quarantine::decode_value(value)?;

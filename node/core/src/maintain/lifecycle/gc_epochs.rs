@@ -1,7 +1,7 @@
 //! Raises this node's GC epochs, by which tombstone GC rejects old copies of records, and records whether the
 //! node holds records from a previous ring membership. One metadata record stores both.
 //!
-//! A GC epoch rises in the fence step of a GC round, when another node refuses this node's records
+//! A GC epoch rises in the fence step of a GC round, when another node rejects this node's records
 //! as too old, or when a member is suspended for a rebuild. The new GC epoch is in force once it is
 //! durable. Then every operation that holds records read earlier reads them again.
 
@@ -18,11 +18,11 @@ use crate::{
 };
 
 impl DirectoryState {
-    /// Handles a peer's refusal of our records because its GC epoch is higher. Adopts that GC epoch if this
+    /// Handles a peer's rejection of our records because its GC epoch is higher. Adopts that GC epoch if this
     /// is safe.
     ///
     /// It is safe if this node knows the cluster configuration that the GC epoch belongs to, and
-    /// no tombstone was collected while this node was out of the ring. It is also safe after this
+    /// no tombstone was purged while this node was out of the ring. It is also safe after this
     /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
     /// its present records arrived after the loss.
     pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
@@ -32,15 +32,15 @@ impl DirectoryState {
             return;
         }
         let may_adopt = cx.replica.gc_epochs.may_adopt(gc_epoch);
-        // Tombstones in this key range may have been collected while this node was out of the ring.
+        // Tombstones in this key range may have been purged while this node was out of the ring.
         if knows_epoch && !may_adopt {
             cx.replica.gc_epochs.mark_slot_rejected(slot, gc_epoch);
         }
         if !may_adopt || !knows_epoch || gc_epoch <= cx.replica.gc_epochs.of_slot(slot) {
             return;
         }
-        // Each refused request reports the GC epoch again, until it is durable here. A write for each report
-        // would delay the next GC epoch, and so cause ever more reports.
+        // Every rejected request reports the GC epoch again until it is durable here. Writing it each time
+        // would delay storing the next GC epoch, and so cause ever more reports.
         if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
             return;
         }
@@ -58,7 +58,7 @@ impl DirectoryState {
     /// declares its data lost so that it is rebuilt. Empty for any other configuration.
     ///
     /// That member has also lost its GC epochs. So every member raises all its GC epochs to the first one of
-    /// this epoch, and refuses records read under earlier configurations. A member whose own records may be
+    /// this epoch, and rejects records read under earlier configurations. A member whose own records may be
     /// outdated does not raise them. The suspended member quarantines the records that it has merged since
     /// its data loss.
     pub(crate) fn prepare_declared_loss(
@@ -110,7 +110,7 @@ pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
         .persist(vec![write], Continuation::GcEpochRaised(raise));
 }
 
-/// Puts a stored GC epoch into force: records read under older ones are refused from now on. Returns true if
+/// Puts a stored GC epoch into force: records read under older ones are rejected from now on. Returns true if
 /// the GC epoch rose.
 pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) -> bool {
     let gc_epochs = &mut cx.replica.gc_epochs;
@@ -118,7 +118,7 @@ pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) -> boo
 }
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
-/// removes it. From then on, tombstones may be collected without this node.
+/// removes it. From then on, tombstones may be purged without this node.
 pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.

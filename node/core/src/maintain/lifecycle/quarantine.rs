@@ -8,10 +8,10 @@
 //! process continues. Meanwhile this node reads and merges no records. Afterwards it is empty, and
 //! is rebuilt like a node that has lost its directory.
 //!
-//! Records without another owner stay in place: no other node can have collected their tombstones.
+//! Records without another owner stay in place: no other node can have purged their tombstones.
 //! A scan that fails is repeated, because skipped records could become readable again later.
 //!
-//! Not decided here: when members refuse a data directory (`registration`), and how the empty node is
+//! Not decided here: when members reject a data directory (`registration`), and how the empty node is
 //! filled again (`rebalance::rebuilding`).
 
 use std::time::Duration;
@@ -226,7 +226,7 @@ impl DirectoryState {
         }
     }
 
-    /// Handles a quarantine write that the full disk has refused. After a pause, the quarantine
+    /// Handles a quarantine write that the full disk has rejected. After a pause, the quarantine
     /// restarts from the first record.
     pub(crate) fn on_quarantine_disk_full(&mut self, cx: &Cx<'_>) {
         if let Some((_, step)) = &mut self.quarantine.active {
@@ -270,7 +270,7 @@ fn quarantine_writes(
     quarantine::move_record(reason, cx.now.wall_ms, table, store_key, record)
 }
 
-/// True for messages that only the local store can answer.
+/// True for messages that require reading the local store.
 pub(crate) const fn reads_store(message: &Message) -> bool {
     if let Message::ReadRange { request, .. } = message {
         return !matches!(request.kind, RangeKind::Quarantine);

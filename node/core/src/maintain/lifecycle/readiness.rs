@@ -1,8 +1,8 @@
 //! Decides when a node reports that it is ready after its start.
 //!
-//! A node is ready when it knows the buckets and quorum reads can succeed: its own copies count towards read
-//! quorums, so do those of a majority of the ring, and it has compared clocks with a majority. The node does
-//! not wait for members that are down. If there is no majority after `registration_wait`, it serves what it can.
+//! A node is ready when it knows the buckets and quorum reads can succeed: its own copies and those of a
+//! majority of the ring count towards read quorums, and it has compared clocks with a majority. The node does
+//! not wait for members that are down. Without a majority, it reports ready after `registration_wait`.
 //!
 //! Not decided here: whether a process is registered (`registration`).
 

@@ -1,19 +1,19 @@
 //! Decides whether this process may act for its node: it announces itself, and the members register
-//! or refuse it.
+//! or reject it.
 //!
 //! The process is accepted once a majority of the ring's members has registered it. For
 //! `registration_wait`, it also waits for every member that is up. Until it is accepted, its copies do not
 //! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
-//! never stored. An isolated process answers reads of one copy after `registration_wait`.
+//! never stored. An isolated process serves reads with R = 1 after `registration_wait`.
 //!
-//! In a site of three or more members, a majority of the site is enough for the answers of the process to
-//! count, and for strong keys that live only there. So a site works alone, also after restarts. Votes on the
-//! ring and on collection, and dots under the directory's uuid, still wait for a majority of all.
+//! In a site of three or more members, a majority of the site suffices to serve requests, including strong
+//! keys stored only there. A site can thus work alone, even after restarts. Voting on the ring and on GC, and
+//! creating dots under the directory's uuid, still require a majority of all members.
 //!
-//! If even one member refuses, the data directory was restored, rolled back or copied. The directory
+//! If even one member rejects, the data directory was restored, rolled back or copied. The directory
 //! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
-//! Not decided here: which directories are refused (`incarnations`), and how a member is rebuilt
+//! Not decided here: which directories are rejected (`incarnation_table`), and how a member is rebuilt
 //! (`rebalance::rebuilding`).
 
 use std::time::Duration;
@@ -42,17 +42,17 @@ use crate::{
     },
 };
 
-/// How often the process announces itself to members that have not answered.
+/// How often the process announces itself to members that have not responded.
 const RESEND_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
 const GOSSIPED_ENTRIES_MAX: usize = 64;
-/// In a large cluster, the process waits for so many answers at once, or for one in `MEMBERS_PER_IN_FLIGHT`.
+/// A large cluster allows one outstanding announcement per `MEMBERS_PER_IN_FLIGHT`, but at least this many.
 const IN_FLIGHT_MIN: usize = 4;
 const MEMBERS_PER_IN_FLIGHT: usize = 25;
 
 impl Registration {
-    /// Keeps those `missing` members of a large cluster whose turn it is. Each announcement needs two
-    /// handshakes and a write to a disk. When all nodes start together, the answers so set the pace.
+    /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
+    /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
     fn limit_announcements(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
         let now = cx.now.mono;
         self.announced_at
@@ -82,7 +82,7 @@ impl Registration {
 }
 
 impl DirectoryState {
-    /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
+    /// Decodes the stored table of the members' data directories, by which this node detects their rollbacks.
     pub(crate) fn restore_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
@@ -177,7 +177,7 @@ impl DirectoryState {
             .incarnation_table
             .iter_after(registration.gossip_cursor);
         let entries: Vec<KnownIncarnation> = known.take(GOSSIPED_ENTRIES_MAX).copied().collect();
-        // The next page begins with the last member of this one, whose directories may not all have fitted.
+        // The next announcement repeats this one's last member, whose entries may not all have fitted.
         if let Some(whole) = entries.chunk_by(|a, b| a.node == b.node).nth_back(1) {
             registration.gossip_cursor = whole[0].node;
         }
@@ -199,8 +199,8 @@ impl DirectoryState {
         cx.out.send(to, TrafficClass::Control, message);
     }
 
-    /// Checks that a peer's announced data directory is no copy or rollback, and accepts or refuses
-    /// it. Answers once the announcement is on disk.
+    /// Checks that a peer's announced data directory is no copy or rollback, and accepts or rejects
+    /// it. Responds once the announcement is on disk.
     pub(crate) fn handle_announcement(
         &mut self,
         cx: &mut Cx<'_>,
@@ -252,7 +252,7 @@ impl DirectoryState {
         }
     }
 
-    /// Answers a peer that announced its data directory, now that this `version` of the table of
+    /// Responds to a peer that announced its data directory, now that this `version` of the table of
     /// known data directories is on disk.
     pub(crate) fn on_incarnations_stored(
         &mut self,
@@ -295,7 +295,7 @@ impl DirectoryState {
             return;
         }
         match durable.incarnations.contains(number, mark) {
-            // The answer is about another process with the same uuid.
+            // The response is about another process with the same uuid.
             Some(false) if durable.incarnations.newest().0 <= number => {
                 return self.on_directory_rejected(
                     cx,
@@ -310,7 +310,7 @@ impl DirectoryState {
         }
         self.registration.newest_epoch = self.registration.newest_epoch.max(epoch);
         match verdict {
-            // The refusal answers an outdated announcement of ours: the member already knew a newer
+            // The rejection refers to an outdated announcement of ours: the member already knew a newer
             // state of our data directory. Ignore it.
             DirectoryVerdict::Rejected if (number, mark) != durable.incarnations.newest() => return,
             DirectoryVerdict::Rejected => {
@@ -328,7 +328,7 @@ impl DirectoryState {
         } else {
             self.registration.serving_reads.remove(&from);
         }
-        // The check reads all members. In a large cluster, it waits for the next round of announcements.
+        // The check iterates over all members, so a large cluster defers it to the next announcement round.
         if !cx.cluster.is_large() {
             self.update_acceptance(cx);
         }
@@ -351,7 +351,7 @@ impl DirectoryState {
         let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
         let confirmed = others.iter().filter(has_confirmed).count();
         // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
-        // join it, may be gone for good.
+        // join it, may be permanently gone.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
         let agree = voters.filter(|node| **node == cx.cluster.me || has_confirmed(node));
         let majority = cx.cluster.config.voters.len() < 2 * agree.count();
@@ -399,7 +399,7 @@ impl DirectoryState {
         let lifecycle = if quarantined {
             Lifecycle::Quarantining
         } else if rebuilding && !accepted && !waited {
-            // Do not start a rebuild before the members answer: a newer configuration may show it
+            // Do not start a rebuild before the members respond: a newer configuration may show it
             // as complete.
             Lifecycle::Unregistered
         } else if rebuilding {
@@ -425,7 +425,7 @@ impl DirectoryState {
         }
     }
 
-    /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
+    /// Handles a member's rejection of this data directory: gives it a new uuid and quarantines its records.
     fn on_directory_rejected(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         if self.registration.is_changing_uuid() {
             return;
@@ -468,7 +468,7 @@ impl DirectoryState {
         }
         self.registration.next_announce_at = cx.now.mono;
         // A busy node stores a checkpoint every few seconds, and each announcement costs a write to a disk.
-        // So in a large cluster only the neighbours get it at once. Their own announcements pass it on.
+        // So in a large cluster, announce only to the neighbours, which gossip the checkpoint further.
         let mut others = Self::other_members(cx);
         others.retain(|node| has_new_uuid || cx.cluster.pushes_updates_to(*node));
         for node in others {

@@ -32,7 +32,7 @@ fn uuid(fixture: &Fixture) -> NodeUuid {
     fixture.node.shared.replica.identity().uuid
 }
 
-/// Delivers a member's answer that accepts the node's data directory. `counts` says whether that
+/// Delivers a member's response that accepts the node's data directory. `counts` says whether that
 /// member's own copies count towards read quorums.
 fn register(fixture: &mut Fixture, from: usize, counts: bool) {
     let (number, mark) = newest_incarnation(fixture);

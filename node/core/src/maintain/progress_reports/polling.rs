@@ -2,7 +2,7 @@
 //!
 //! Members report their progress only to their neighbours, so a node of a large cluster knows few reports.
 //! Two kinds of nodes need more, and poll for them: the first voters during a ring change, which propose its
-//! steps, and a node that an operator asks. The operator's request waits for the answers.
+//! steps, and a node that an operator asks. The operator's request waits for the responses.
 
 use std::time::Duration;
 
@@ -22,15 +22,15 @@ use crate::{
 /// The id of a report that asks for one in return.
 const POLL_RPC_ID: RpcId = RpcId(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node goes on polling after an operator's request, which is usually repeated.
+/// How long a node keeps polling after an operator's request, because such requests are usually repeated.
 const OPERATOR_POLL_TIME: Duration = Duration::from_secs(3);
-/// During a ring change, this many voters poll. With two, the change goes on if one is cut off.
+/// During a ring change, this many voters poll. With two, the change continues if one is unreachable.
 const POLLING_VOTERS: usize = 2;
 
-/// When this node polls, and who waits for the answers.
+/// Schedules polls for progress reports, and holds the operator requests that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressPoller {
-    /// `None` if the next poll is due at once.
+    /// `None` if the next poll is due immediately.
     next_poll_at: Option<Instant>,
     for_operator_until: Option<Instant>,
     waiting: Vec<WaitingRequest>,
@@ -77,7 +77,7 @@ impl ProgressPoller {
         self.next_poll_at = None;
     }
 
-    /// Keeps an operator's request if it has to wait for reports, and then returns true.
+    /// Queues an operator's request if it has to wait for reports. Returns true if it was queued.
     pub(crate) fn defer(
         &mut self,
         cx: &Cx<'_>,
@@ -93,7 +93,7 @@ impl ProgressPoller {
         if !needs_reports || !self.poll_for_operator(cx, reports) {
             return false;
         }
-        // The request keeps the rest of its time.
+        // Spend at most a quarter of the request's timeout on waiting for reports.
         let mut request = request.clone();
         let share_ms = request.timeout_ms / 4;
         request.timeout_ms -= share_ms;
@@ -112,7 +112,7 @@ impl ProgressPoller {
         let now = cx.now.mono;
         let members = polled_members(cx);
         if !self.is_for_operator(now) && !members.is_empty() {
-            // These may be hours old.
+            // Discard the cached reports, which may be hours old.
             for node in members {
                 reports.latest.remove(&node);
             }
@@ -123,7 +123,7 @@ impl ProgressPoller {
         lacks_reports(cx, reports)
     }
 
-    /// Returns the requests that need wait no longer.
+    /// Takes the requests whose reports have arrived, or whose wait has timed out.
     pub(crate) fn take_ready(
         &mut self,
         cx: &Cx<'_>,
@@ -143,7 +143,7 @@ impl ProgressPoller {
     }
 }
 
-/// Returns the other members that are up. None in a small cluster, where all send their reports unasked.
+/// Returns the other live members. Empty in a small cluster, where members report without being polled.
 fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
     let cluster = cx.cluster;
     let mut members = cluster.config.members_of_both_rings();

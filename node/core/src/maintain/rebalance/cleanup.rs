@@ -1,10 +1,10 @@
 //! Removes the records that this node does not own, once the ring is stable again.
 //!
-//! A pass scans the partitions in which a bucket has other owners, and hands off their records in pages. If
+//! A pass scans the partitions in which a bucket has other owners, and hands off their records in batches. If
 //! it finds none, it scans the indexes too, and deletes the stale entries of such keys, which no query would
 //! find here. The node is *clean* after a pass that has found nothing.
 //!
-//! Not decided here: how a page reaches its owners (`handoff`).
+//! Not decided here: how a batch reaches its owners (`handoff`).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -41,13 +41,13 @@ use crate::{
     },
 };
 
-/// Maximum number of index entries that are deleted at once.
+/// Maximum number of index entries that are deleted at a time.
 const INDEX_DELETES_MAX: usize = 64;
 /// Reading this many records costs as much as moving one.
 const READS_PER_MOVE: usize = 4;
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after an owner has refused even a single record.
+/// The pause after an owner has rejected even a single record.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(100);
 
 /// One pass of the cleanup.
@@ -58,15 +58,15 @@ pub(crate) struct Cleanup {
     /// The store key at which the next page begins; `None` after the last page.
     cursor: Option<Bytes>,
     scan: Option<CleanupScan>,
-    /// The records that wait for a page.
+    /// The scanned records that wait to be handed off.
     backlog: VecDeque<HandoffRecord>,
-    /// The watch of the latest scan of records. It covers no record of an earlier scan.
+    /// Tracks writes since the latest scan of records. It does not cover the records of earlier scans.
     write_watch: Option<RangeTracker>,
     batches: BTreeMap<OpHandle, Vec<HandoffRecord>>,
     window: CongestionWindow,
     /// `None` until the pass has found a record.
     meter: Option<ProgressMeter>,
-    /// True if this pass cannot prove the node clean.
+    /// True if another pass is needed to prove that no unowned records remain.
     must_repeat: bool,
     paused_until: Option<Instant>,
 }
@@ -103,7 +103,7 @@ impl Cleanup {
         self.meter.map(|meter| meter.progress(now))
     }
 
-    /// Starts the next handoff, scan or pass, if there is room. Returns true if the node is clean.
+    /// Starts the next handoff, scan or pass, if the limits allow. Returns true when the cleanup is complete.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         self.paused_until.take_if(|until| *until <= cx.now.mono);
         let is_waiting =
@@ -241,8 +241,8 @@ impl Cleanup {
             let Some(key) = RecordKey::parse(&store_key) else {
                 continue;
             };
-            // A node that has left is switched off once it is clean, so it waits for
-            // `anti_entropy::drops` too.
+            // A node that has left the ring is switched off after its cleanup, so also wait until
+            // `anti_entropy::dropped_buckets` has deleted its records.
             self.must_repeat |= has_left && cx.cluster.catalogue.is_dropped(key.bucket);
             if is_unowned(cx, &key) {
                 let reached = millionths_below(key.token);
@@ -278,8 +278,8 @@ impl Cleanup {
         }
     }
 
-    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller page.
-    /// The next pass finds all others that stay.
+    /// Handles the end of a handoff. Records rejected by backpressure are retried in a smaller batch. Other
+    /// failed records are left to the next pass.
     pub(super) fn on_handoff_ended(&mut self, now: Instant, handle: OpHandle, end: &HandoffResult) {
         let Some(batch) = self.batches.remove(&handle) else {
             return;
@@ -298,7 +298,7 @@ impl Cleanup {
     }
 }
 
-/// Stores that the node is clean in this epoch, which spares it a pass after a restart.
+/// Stores that the cleanup is complete for this epoch, so that a restart does not repeat it.
 pub(super) fn store_clean_epoch(cx: &mut Cx<'_>) {
     let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
     cx.out.persist(
@@ -325,7 +325,7 @@ fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
     Some(cursor.max(RecordKey::first(*partitions.tokens(next).start()).store_key()))
 }
 
-/// True if the key has other owners. `anti_entropy::drops` removes the records of dropped buckets.
+/// True if this node does not own the key. False for dropped buckets (see `anti_entropy::dropped_buckets`).
 fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.is_owned_here(key)
 }

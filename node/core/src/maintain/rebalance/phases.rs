@@ -37,7 +37,7 @@ pub(crate) fn propose_next_phase(
         return;
     }
     let uuid = |node| reports.directory_uuid_of(cx, directory, node);
-    // No member is suspended during a change, so new owners may have copied from an emptied directory.
+    // A member that loses its disk mid-change is not suspended, so new owners may lack its data.
     let is_lost = |named: &Voter| {
         reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
     };

@@ -5,15 +5,15 @@
 //! closes the parts of its gaps that another replica covers (`coverage`), or that it does not own.
 //!
 //! The remainder is *lost*. It stays open, so that absent keys give an error, but the node accepts writes in
-//! it and serves the records that it has (`suspect_records`). A lost range closes when an operator accepts the loss, or
-//! when another replica turns out to be complete. Only the gaps are stored: after a restart, the node finds
-//! out again which parts are lost.
+//! it and serves the records that it has (`suspect_records`). A lost range closes when an operator accepts
+//! the loss, or when another replica turns out to be complete. Only the gaps are stored: after a restart, the
+//! node determines again which parts are lost.
 //!
 //! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap. Instead, a node
 //! *inherits* the gaps that none of its sources covers, before it reports its transfers as complete.
 //!
 //! Not decided here: what a gap is (`storage::gap`), and how one record is recovered
-//! (`maintain::recover`).
+//! (`maintain::record_recovery`).
 
 mod coverage;
 mod suspect_records;
@@ -54,10 +54,10 @@ use crate::{
 
 /// How often a node with a lost range asks whether another replica has become complete.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// How often a node pulls again from sources that are still starting, before it inherits a gap. It cannot
+/// How many times a node repeats pulls from sources that are starting, before it inherits a gap. It cannot
 /// wait indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
 const REPEATED_PULLS_MAX: u32 = 10;
-/// A transfer of this bucket, which never exists, brings only the source's report of its gaps.
+/// A nonexistent bucket. Transferring it fetches no records, only the source's list of lost ranges.
 const PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,28 +65,28 @@ enum RefillStep {
     #[default]
     Planning,
     Pulling,
-    /// Has the time at which the sweep began.
+    /// Scans the gaps for suspect records, since the given time.
     Sweeping(OpHandle, Instant),
-    /// Has the id of the first store command after the sweep. Earlier scans may miss refetched records.
+    /// Waits for scans older than this I/O id to end, because they may miss refetched records.
     Closing(IoId),
     WaitingUntil(Instant),
     Probing,
 }
 
-/// The refill of this node's gaps.
+/// Refetches the token ranges (gaps) that this node has lost to corruption.
 #[derive(Debug, Default)]
 pub(crate) struct Refill {
     step: RefillStep,
-    /// The ring epoch and the gaps for which `step` holds.
+    /// The ring epoch and the gaps that `step` refers to. The refill restarts if either changes.
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
     /// Whether the refill of these gaps has begun again after a slow sweep.
     has_repeated: bool,
-    /// How often this node has put off inheriting a gap, and the earliest time for its next decision.
+    /// How many times pulls were repeated to avoid inheriting a gap, and when they may next be repeated.
     repeated_pulls: u32,
     next_pull_at: Option<Instant>,
-    /// The gaps that are no new loss: those seen before, and those that this node is opening itself.
+    /// Gaps that were seen before or opened by the refill itself, and so indicate no new data loss.
     known_gaps: BTreeSet<Gap>,
-    /// What the last transfers have left uncovered; `None` without a final result.
+    /// The ranges that no source had completely in the last transfers; `None` until that is certain.
     uncovered: Option<Vec<Gap>>,
     /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
     lost: Vec<Gap>,
@@ -153,7 +153,7 @@ impl Refill {
         let RefillStep::Closing(complete_from) = self.step else {
             return;
         };
-        // An earlier scan may miss the refetched records, and only the gap tells its reader so.
+        // Keep the gaps until earlier scans end: only a gap shows that such a scan may lack records.
         if !cx.out.is_scanning_since_before(complete_from) {
             self.close_gaps(cx);
         }
@@ -173,7 +173,7 @@ impl Refill {
         self.blocking_node = None;
     }
 
-    /// True unless the gap is a new loss of the store.
+    /// True unless the gap is a range that the store has newly lost.
     pub(crate) fn is_known_gap(&self, gap: Gap) -> bool {
         self.known_gaps.contains(&gap)
     }
@@ -200,12 +200,12 @@ impl Refill {
             .partition(|gap| self.is_known_gap(**gap));
         self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_in(operations, &union(cluster, &new, &[]));
-        // What was found out or accepted about an earlier loss does not apply to a new one.
+        // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
         let unchanged = difference(cluster, &old, &new);
         for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted_loss] {
             *ranges = intersection(cluster, ranges, &unchanged);
         }
-        // Without another replica there is nothing to wait for, not even the end of a ring change.
+        // A range without another replica counts as lost immediately, even during a ring change.
         let lost = union(cluster, &self.lost, &unreplicated(cluster));
         self.lost = difference(cluster, &lost, &self.refilled);
         self.publish_loss(cx, &lost);
@@ -219,7 +219,7 @@ impl Refill {
         cx.replica.non_voting_gaps.clone_from(uncertain);
     }
 
-    /// Stores the gaps that no source of a plan covers, and then lets the plan complete.
+    /// Records as local gaps the ranges that no source had completely, and then lets the transfers complete.
     fn inherit_gaps(&mut self, cx: &mut Cx<'_>, queue: &mut TransferQueue, reason: TransferReason) {
         let Some(reports) = queue.reported_gaps(reason) else {
             return;
@@ -243,7 +243,7 @@ impl Refill {
         let coverage = Coverage::new(cx, reports);
         let uncovered = coverage.uncovered(is_pulled);
         let inherited = difference(cluster, &uncovered, &cluster.gaps);
-        // In a strong bucket, a needless second gap would count as a loss.
+        // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
         let may_be_needless = !inherited.is_empty() && coverage.is_provisional();
         if may_be_needless && self.repeated_pulls < REPEATED_PULLS_MAX {
             if self.next_pull_at <= Some(cx.now.mono) {
@@ -310,7 +310,7 @@ impl Refill {
     /// Ends the recovery of the records that no other replica can confirm, and recovers refilled strong keys.
     fn start_sweep(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, formerly_lost: &[Gap]) {
         let cluster = cx.cluster;
-        // A strong key may vote again only after a fence, which an acceptance and a ring change both have.
+        // A strong key may vote again only after an accepted loss or ring change has ended old Paxos rounds.
         let alone = intersection(cluster, &self.refilled, &unreplicated(cluster));
         let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong(cluster, &[&self.lost, formerly_lost].concat());
@@ -396,8 +396,8 @@ impl Refill {
         }
     }
 
-    /// True if a loss of strong keys is accepted, and no configuration since has both ended all Paxos rounds
-    /// and raised the version floors. The promises and versions of those keys are lost as with a directory.
+    /// True if a loss of strong keys was accepted, and no later configuration has both ended all Paxos rounds
+    /// and raised the version floors. Both are needed because the keys' promises and versions are lost.
     fn needs_fence(&self, cluster: &Cluster) -> bool {
         let base = cluster.config.base_epoch;
         let is_fenced = |bucket| {
@@ -409,7 +409,7 @@ impl Refill {
             .any(|gap| is_strong(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced))
     }
 
-    /// Returns the configuration for which an accepted loss of strong keys waits.
+    /// Returns the configuration that must be chosen before an accepted loss of strong keys takes effect.
     pub(crate) fn fence_to_propose(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
         let cluster = cx.cluster;
         (cluster.config.phase == Phase::Stable && self.needs_fence(cluster)).then(|| {

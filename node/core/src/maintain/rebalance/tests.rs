@@ -56,7 +56,7 @@ fn confirm_staged(fixture: &mut Fixture, (from, id): (NodeId, RpcId)) {
     fixture.receive_from(from, Message::Ring { id, message });
 }
 
-/// Stages a change, and confirms that the other members have heard of it.
+/// Stages a change, and delivers the other members' confirmations.
 fn stage_one(fixture: &mut Fixture, change: StagedChange) -> u64 {
     let staged = fixture.ring_request(RingRequest::Stage(change));
     for request in take_stage_requests(fixture) {

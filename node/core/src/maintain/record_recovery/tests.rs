@@ -1,4 +1,4 @@
-//! How a damaged record is replaced by what the other replicas have.
+//! How a corrupt record is replaced by what the other replicas have.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -37,7 +37,7 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     })
 }
 
-/// Returns a node whose damaged record another node has tried to read, and the record's key.
+/// Returns a node whose corrupt record another node has tried to read, and the record's key.
 fn with_corrupt_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
@@ -63,7 +63,7 @@ fn read(fixture: &mut Fixture, key: &str) {
     );
 }
 
-/// Takes the node's answers to reads: each record's state, and whether it is marked as suspect.
+/// Takes the node's responses to reads: each record's state, and whether it is marked as suspect.
 fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
     let responses = fixture.take_sent(|message| match message {
         Message::Fetched {
@@ -189,7 +189,7 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     assert_eq!(fixture.read_raw(&key), None);
 }
 
-/// Lets the store lose a record before the node learns of its read or write, and then sends the record again.
+/// Loses a record while its read or write is in flight, and resends it. Returns true if it is stored again.
 fn is_refetched_record_stored(is_being_read: bool) -> bool {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);

@@ -1,11 +1,11 @@
 //! Gets the pages of one transfer from its source, one at a time.
 //!
-//! The node first scans a page of its own records. The keys that this scan covers are a *window*, and no
-//! request reaches beyond it. The scan serves twice. The source gets the hashes of its records, and leaves
-//! those out: so the second source of a range sends next to nothing. And the keys that it has not found are
-//! [known absent](crate::replica::absence_proof). On an empty node, one window covers the whole transfer.
+//! The node first scans a page of its own records. The scanned key range is a *window*, and no request
+//! extends beyond it. The scan has two uses. The source receives the records' hashes and omits matching
+//! records, so the second source of a range sends almost nothing. Keys that the scan did not find are [known
+//! absent](crate::replica::absence_proof). On an empty node, one window covers the whole transfer.
 //!
-//! Pages grow while they arrive quickly, and shrink otherwise, so that a narrow link causes no timeouts.
+//! Pages grow while they arrive quickly, and shrink otherwise, so that a slow link causes no timeouts.
 
 use std::time::Duration;
 
@@ -34,16 +34,16 @@ use crate::{
     },
 };
 
-/// The pause before a refused step is repeated.
+/// The pause before a rejected step is repeated.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Pages shrink to their largest size divided by this number.
+/// The smallest page size is the largest divided by this number.
 const PAGE_DIVISOR_MAX: usize = 32;
-/// The same while either node has clients. Their requests wait while a page is hashed under the lock.
+/// Divides the largest page size while either node has clients, whose requests wait while a page is hashed.
 const PAGE_DIVISOR_UNDER_LOAD: usize = 4;
 /// Comparing this many records costs about as much as storing one.
 const COMPARISONS_PER_MERGE: usize = 4;
 
-/// A part of the range, and what this node has in it.
+/// A locally scanned part of the transfer's range, with the records found in it.
 #[derive(Debug)]
 struct ScanWindow {
     keys: StoreRange,
@@ -62,7 +62,7 @@ enum FetchStep {
     Requesting,
 }
 
-/// The first stage of a transfer.
+/// The first stage of a transfer: requests pages of records from the source.
 #[derive(Debug)]
 pub(super) struct PageFetcher {
     handle: OpHandle,
@@ -130,7 +130,7 @@ impl PageFetcher {
         self.due_at = cx.now.mono + RETRY_DELAY;
     }
 
-    /// Begins to fetch the next page, or repeats a step that has no answer. Call it when that is due.
+    /// Starts to fetch the next page, or repeats a step that has timed out. Call it at `due_at`.
     pub(super) fn fetch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.step == FetchStep::Requesting {
@@ -180,7 +180,7 @@ impl PageFetcher {
         self.due_at = cx.now.mono + cx.limits.timeout_max;
     }
 
-    /// Handles this node's own records, and asks for the first page of their window.
+    /// Handles the scan of local records, and requests the first page of the same range from the source.
     pub(super) fn on_scanned(
         &mut self,
         cx: &mut Cx<'_>,
@@ -188,12 +188,12 @@ impl PageFetcher {
         scanned: ScanResult<'_>,
         more: bool,
     ) {
-        // An earlier scan began before the watch.
+        // Ignore the result of an earlier scan, which began before writes to the range were tracked.
         let is_awaited = self.step == FetchStep::Scanning(io_id);
         let Some(window) = self.window.as_mut().filter(|_| is_awaited) else {
             return;
         };
-        // After a failed scan, the source leaves nothing out of one page, and each of its keys is read.
+        // If the scan failed, the source sends a complete page, and each key is read before it is merged.
         let records = scanned.as_deref().ok();
         if let Some(records) = records.filter(|records| !(more && records.is_empty())) {
             if let Some((last, _)) = records.last().filter(|_| more) {
@@ -252,7 +252,7 @@ impl PageFetcher {
     }
 
     fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<TransferPage> {
-        // The own scan has not seen other buckets, so their keys would wrongly count as absent.
+        // The local scan skipped other buckets, so their keys would wrongly count as absent.
         page.rows
             .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
         let bytes = page.bytes();
@@ -278,7 +278,7 @@ impl PageFetcher {
             .drain(..compared)
             .map(|(_, _, size)| size)
             .sum();
-        // A source that has stopped has read a whole page, however little of it was wanted.
+        // A source that stopped at its limit has read a whole page, however few records it sent.
         let read_bytes = if page.last_key.is_some() {
             self.page_bytes
         } else {

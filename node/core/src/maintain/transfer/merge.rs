@@ -26,7 +26,7 @@ use crate::{
 /// A page that has arrived.
 #[derive(Debug)]
 pub(super) struct TransferPage {
-    /// The records that the replica has not got yet.
+    /// The records that have not been submitted to the local replica yet.
     pub(super) rows: vec::IntoIter<Row>,
     /// The source's GC epochs by slot, from before it read the records.
     pub(super) gc_epochs: LiteMap<u8, GcEpoch>,
@@ -47,18 +47,18 @@ pub(super) enum MergeStatus {
     Rejected,
 }
 
-/// The second stage of a transfer.
+/// The second stage of a transfer: merges the fetched pages into the local replica.
 #[derive(Debug)]
 pub(super) struct PageMerger {
-    /// The operation that hears of the end of each job.
+    /// The operation that is notified when each job ends.
     handle: OpHandle,
     source: NodeId,
     in_flight: usize,
-    /// The records of the current slice, and those among them that have met no limit.
+    /// The number of records in the current slice (group of merges), and how many of them hit no limit.
     submitted: usize,
     accepted: usize,
-    /// The length of a slice. After a refusal it is what the replica has taken: otherwise the end of a slice
-    /// could be refused every time. It doubles with each stored page.
+    /// How many records to submit together. A rejection lowers this to the number accepted, or else the last
+    /// records could be rejected every time. It doubles with each stored page.
     slice_keys: usize,
     is_rejected: bool,
     /// Why the last page was not stored.
@@ -81,7 +81,7 @@ impl PageMerger {
 
     /// Handles the end of one record's merge. Returns true if it was the last of its slice.
     pub(super) fn on_job_done(&mut self, done: &JobResult) -> bool {
-        // Only these refusals are temporary. A record that can never be merged is left out.
+        // Only these rejections are temporary. A record that can never be merged is left out.
         self.is_rejected |= matches!(
             done,
             JobResult::Rejected(Rejection::Limit(_) | Rejection::StaleGcEpoch)
@@ -135,7 +135,7 @@ impl PageMerger {
         };
         let Ok(decoded) = format::decode(&key, &row.record) else {
             cx.out.event(Event::CorruptMessage { from: self.source });
-            // With the right checksum, the source's own copy is malformed, and would come again.
+            // Retry only after a checksum failure. Otherwise the source's own copy is malformed.
             self.is_rejected |= !format::is_intact(&key, &row.record);
             return;
         };

@@ -20,7 +20,7 @@ pub(crate) enum TransferReason {
     RingChange,
     /// The node has lost its data directory.
     Rebuild,
-    /// The node has lost the range with a damaged disk block.
+    /// The node has lost the range with a corrupt disk block.
     Refill,
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn ring_change(
             let is_remote = old
                 .member(*source)
                 .is_none_or(|source| source.site != member.site);
-            // Those that own nothing come first, while this node has nothing to compare.
+            // Pull from non-owners first, while this node has no local records to hash for each pull.
             let is_owner = placements
                 .iter()
                 .any(|placement| old.owners(token, *placement).contains(source));
@@ -117,10 +117,10 @@ fn possible_sources(old: &Ring, token: Token, placement: Placement) -> Owners {
     old.owners(token, whole)
 }
 
-/// Returns the *participants* of a change from `old` to `new`: the members that join or leave, and the
-/// holders and new owners of each range whose owners change. A change of the placements or sites has all.
+/// Returns the *participants* of a change from `old` to `new`: members that join or leave, and the holders
+/// and new owners of each range that moves. If placements or sites change, all members participate.
 ///
-/// A change needs no other node. The participants refuse each request for such a range that was routed with
+/// A change needs no other node. The participants reject each request for such a range that was routed with
 /// an earlier epoch, so a node that misses the whole change can get no quorum from the former owners.
 pub(crate) fn participants(old: &Ring, new: &Ring, placements: &[Placement]) -> BTreeSet<NodeId> {
     let members = old.members().iter().chain(new.members());
@@ -141,9 +141,9 @@ pub(crate) fn participants(old: &Ring, new: &Ring, placements: &[Placement]) -> 
     nodes
 }
 
-/// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
-/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that
-/// stay may be exactly those that have missed a write.
+/// True if a ring change requires `me` to pull this token's records for this placement. A new owner must
+/// pull. So must a remaining owner if the number of owners falls or the per-site counts change, because the
+/// remaining owners may be exactly the ones that missed a write.
 fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placement) -> bool {
     let ring = &config.ring;
     let is_unaffected = config.old_ring.as_ref().is_some_and(|old| {
@@ -201,7 +201,7 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
             }
         }
     }
-    // The first source of a range sends nearly all of it. So the sources take that place by lot.
+    // The first source of a range sends nearly all of it, so order the sources by a hash to spread the load.
     let site = |node| ring.member(node).map(|member| &member.site);
     transfers.sort_by_cached_key(|&Transfer { first, source, .. }| {
         let tiebreak = xxh3_64(&(first ^ source.get()).to_le_bytes());

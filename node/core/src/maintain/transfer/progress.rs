@@ -1,14 +1,14 @@
-//! How far the transfers of one plan have come, and how much of that outlasts a restart or a new epoch.
+//! Tracks the progress of a plan's transfers, and decides how much of it survives a restart or a new epoch.
 //!
-//! A cursor says that this directory has all that the source's directory had before it, at some time after
-//! the ring change or the suspension began. Later writes do not rely on the transfer. So a cursor holds as
-//! long as both directories, that first epoch, and the plan are the same. It also holds for a plan that
-//! only lacks some placements, because their last buckets were dropped.
+//! A cursor means that this node has every record before that key which the source had at some time after the
+//! ring change or suspension began. Later writes do not rely on the transfer. A cursor therefore stays valid
+//! while both data directories, the starting epoch and the plan are unchanged. It also stays valid if the
+//! plan only loses placements, because their last buckets were dropped.
 //!
 //! A ring change also begins again if any other member gets a new directory, or is declared dead: writes and
 //! votes have counted on that member.
 //!
-//! What a source has reported missing is not stored. Such a transfer has no checkpoint, and is repeated.
+//! A source's report of missing ranges is not stored, so its transfer gets no checkpoint and is repeated.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::{
     storage::{RecordKey, scan::token_of, transfer_checkpoint::Checkpoint},
 };
 
-/// The transfers for one reason.
+/// The transfers of one ring change, rebuild or refill.
 #[derive(Debug)]
 pub(super) struct TransferPlan {
     hash: u64,
@@ -40,11 +40,11 @@ pub(super) struct TransferPlan {
     sources: BTreeMap<NodeId, NodeUuid>,
     /// The transfers that wait or run, by their number in the plan.
     pub(super) unfinished: BTreeMap<u32, Transfer>,
-    /// For those that have stored a page: the store key at which they go on.
+    /// The store key at which each partly completed transfer resumes.
     pub(super) cursors: BTreeMap<u32, Bytes>,
     /// What the sources have reported missing, by the number of the transfer.
     pub(super) missing: BTreeMap<u32, MissingRanges>,
-    /// True once this node has stored the gaps that it inherits from the sources.
+    /// True once this node has stored, as its own gaps, the ranges that the sources have lost.
     pub(super) has_inherited_gaps: bool,
     /// The tokens of all transfers. A token counts once for each source.
     tokens: u128,
@@ -119,7 +119,7 @@ impl TransferPlan {
         self.has_inherited_gaps = false;
     }
 
-    /// Returns the number of transfers that are not complete. The last one includes inheriting the gaps.
+    /// Returns the number of incomplete transfers; at least 1 until the sources' lost ranges are recorded.
     pub(super) fn remaining(&self) -> usize {
         let may_inherit = !self.has_inherited_gaps
             && self
@@ -211,7 +211,7 @@ impl TransferPlan {
             ProgressMeter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
     }
 
-    /// Takes over those cursors of a checkpoint that still hold.
+    /// Restores the checkpoint's cursors that are still valid.
     pub(super) fn restore(
         &mut self,
         cluster: &Cluster,
@@ -237,7 +237,7 @@ impl TransferPlan {
     }
 }
 
-/// Hashes everything whose change voids all cursors of a plan.
+/// Hashes the inputs of a plan. If any of them changes, all of the plan's cursors become invalid.
 fn hash_plan(
     cluster: &Cluster,
     reason: TransferReason,

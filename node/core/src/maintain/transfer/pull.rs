@@ -1,14 +1,14 @@
 //! One transfer: pulls the records of a token range from one source, page by page.
 //!
 //! The next page is fetched while the last one is merged. Pages are stored in order, so one cursor says how
-//! far the transfer has come. After a refusal it goes back to that cursor.
+//! far the transfer has come. After a rejection it goes back to that cursor.
 //!
 //! Between pages, the transfer is throttled by the governors of both nodes. The local one alone is not
 //! enough: a new owner may have no clients yet, and would pull as fast as it can. If members are far apart,
 //! more transfers run at the same time.
 //!
-//! The node also adopts the GC epochs of the source, before the cursor passes their page. They are all that
-//! is left of collected keys: the versions of a strong key that is created again begin above them.
+//! The node also adopts the source's GC epochs before the cursor passes their page. They are the only trace
+//! of purged keys: the versions of a recreated strong key must begin above them.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -67,7 +67,7 @@ pub(crate) struct PullOp {
     fetcher: PageFetcher,
     pages: VecDeque<TransferPage>,
     merger: PageMerger,
-    /// While this node stores the GC epochs of the first page: when it tries that again.
+    /// When to retry storing the first page's GC epochs; `None` unless they are being stored.
     gc_epoch_retry_at: Option<Instant>,
     next_timeout: Instant,
 }
@@ -96,7 +96,7 @@ impl PullOp {
                 *placement,
             )
         });
-        // The first pages of all transfers together are two full ones, because the link may be narrow.
+        // Start small, because the link may be slow: all transfers together request two full pages.
         let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(pulls_max(cx));
         let mut fetcher =
             PageFetcher::new(cx, handle, range, remaining.clone(), excluded, page_bytes);
@@ -122,7 +122,7 @@ impl PullOp {
         self.fetcher.failure.or(self.merger.failure).unwrap_or(step)
     }
 
-    /// Lets both stages go on as far as they can.
+    /// Merges and fetches pages until both stages have to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         self.store_pages(cx);
@@ -134,7 +134,7 @@ impl PullOp {
             return self.wait();
         }
         if self.fetcher.due_at <= now {
-            // The pause after the last page delays the next transfer.
+            // Finish only after the last page's pause, so that throttling also delays the next transfer.
             if is_fetched {
                 cx.out.emit(InternalEvent::TransferDone(self.handle));
                 return Flow::Finished;

@@ -52,7 +52,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 pub(crate) struct TransferQueue {
     plans: LiteMap<TransferReason, TransferPlan>,
     running: BTreeMap<OpHandle, ActiveTransfer>,
-    /// The checkpoint of an earlier process. A rebuild is planned only some time after the start.
+    /// The checkpoint read at startup. It is kept because a rebuild is planned only later.
     stored_checkpoint: Option<Checkpoint>,
     pages_since_checkpoint: usize,
     checkpoint_at: Instant,
@@ -72,12 +72,12 @@ struct ActiveTransfer {
 pub(crate) struct PlanProgress {
     pub(crate) done: usize,
     pub(crate) total: usize,
-    /// The bytes received, also by earlier processes.
+    /// The bytes received, including those from before a restart.
     pub(crate) bytes: u64,
 }
 
 impl TransferQueue {
-    /// Returns the queue of a node that starts: what is left of its ring change, if any.
+    /// Creates the queue at startup, with the unfinished transfers of the current ring change, if any.
     pub(crate) fn resume(
         cluster: &Cluster,
         directory: NodeUuid,
@@ -108,7 +108,7 @@ impl TransferQueue {
         self.replace_plan(cx, operations, TransferReason::RingChange, transfers);
     }
 
-    /// Replaces the plan for `reason`, and keeps the cursors that still hold. Starts nothing.
+    /// Replaces the plan for `reason`, and keeps the cursors that are still valid. Starts no transfer.
     pub(crate) fn replace_plan(
         &mut self,
         cx: &Cx<'_>,
@@ -247,7 +247,7 @@ impl TransferQueue {
         }
     }
 
-    /// Frees the place of a complete transfer. Returns the reason of its plan if that is complete too.
+    /// Removes a finished transfer from the running set. Returns its plan's reason if the plan is complete.
     pub(crate) fn end_transfer(&mut self, handle: OpHandle) -> Option<TransferReason> {
         let ActiveTransfer { reason, .. } = self.running.remove(&handle)?;
         self.is_complete(reason).then_some(reason)
@@ -260,7 +260,7 @@ impl TransferQueue {
             .is_some_and(|plan| plan.remaining() == 0)
     }
 
-    /// Returns what the sources of a plan have reported missing, from the time when all pages are stored
+    /// Returns the ranges that a plan's sources reported missing. Available from when all pages are stored
     /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
     pub(crate) fn reported_gaps(
         &self,
@@ -391,8 +391,8 @@ impl TransferQueue {
     }
 }
 
-/// Stores the progress of a plan. The write is synced, and with it the pages before it, whatever the node's
-/// durability.
+/// Stores the progress of a plan. The write is always synced, which also makes the earlier pages durable,
+/// regardless of the node's durability setting.
 fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
     let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);

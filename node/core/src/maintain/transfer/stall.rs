@@ -9,7 +9,7 @@ use crate::{
     message::ring::{StallCause, TransferStall},
 };
 
-/// Returns the words that follow "waits for".
+/// Describes the cause of a stall, as the end of the sentence "the transfer waits for ...".
 pub(crate) fn describe(cluster: &Cluster, stall: TransferStall) -> String {
     let source = cluster.name(stall.source);
     match stall.cause {

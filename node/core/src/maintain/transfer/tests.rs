@@ -103,7 +103,7 @@ fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
     next_pull(fixture)
 }
 
-/// Answers with the source's versions of these keys. More pages follow.
+/// Responds with the source's versions of these keys, indicating that more pages follow.
 fn respond(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
     let rows = tokens.map(|token| row_by_writer(fixture, token, SOURCE_WRITER, "theirs"));
     let mut page = fixture.current_transfer_page(rows.collect());
@@ -142,7 +142,7 @@ fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
         .collect()
 }
 
-/// Answers like [`respond`]. Returns how many point reads and writes of records the store gets for that.
+/// Calls [`respond`], and returns the number of point reads and record writes that this causes.
 fn count_store_io(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
     fixture.store_log = Some(Vec::new());
     respond(fixture, pull, tokens);
@@ -214,7 +214,7 @@ fn transfer_prefetches_one_page() {
     assert_eq!(*next_pull(&mut fixture).request.keys.tokens().start(), 4);
 }
 
-/// The receiver may have no clients of its own whose latency it could measure.
+/// The source must throttle too, because the receiver may have no clients whose latency it could measure.
 #[test]
 fn transfer_pauses_when_source_grants_low_share() {
     for (granted, pauses) in [(1_000, false), (20, true)] {
@@ -354,7 +354,7 @@ fn progress(fixture: &Fixture) -> (u64, u32) {
     (bytes, millionths)
 }
 
-/// Lets the sources treat all requests alike until the plan counts as stalled, and returns the node's report.
+/// Handles every pull with `respond` until the transfers count as stalled, and returns the node's report.
 fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)) -> String {
     for _ in 0..80 {
         fixture.advance_ms(100);
@@ -414,7 +414,7 @@ fn start_partial_rebuild() -> (Fixture, SentRead) {
     (fixture, pull)
 }
 
-/// Restarts the node, and returns the token at which it goes on.
+/// Restarts the node, and returns the token at which the transfer resumes.
 fn restart(fixture: &mut Fixture) -> u64 {
     fixture.sent.clear();
     fixture.restart();
@@ -492,7 +492,7 @@ fn toggle_bucket(fixture: &mut Fixture) {
     fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
 }
 
-/// The drop joins ranges that the bucket's placement had kept apart.
+/// Dropping the bucket merges transfer ranges that its placement had kept separate.
 #[test]
 fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     let mut fixture = Fixture::new(3);

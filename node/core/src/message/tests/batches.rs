@@ -1,4 +1,4 @@
-//! Messages that share a frame arrive as they were sent, and frames stay small.
+//! Tests that batched messages round-trip in order, and that frames respect their size limits.
 
 use bytes::{Bytes, BytesMut};
 use quorate_ring::RingEpoch;

@@ -239,7 +239,7 @@ fn range_pages() -> Vec<Message> {
         .to_vec()
 }
 
-/// The messages of walks over wide leaves, and of folds.
+/// Returns the messages for comparing Merkle leaves by subranges, and for counter compaction.
 fn wide_leaves_and_compaction() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
     let walks = [

@@ -1,4 +1,4 @@
-//! Turns the conflicts of a document into writes that bring them back.
+//! Converts the conflicting field values of a document into writes that recreate them, for a restore.
 
 use bytes::Bytes;
 use quorate_wire::{Conflicts, ErrorBody, ErrorCode};
@@ -8,12 +8,12 @@ use super::{
     tree::{self, Json, Object},
 };
 
-/// Returns documents that together hold all values of `conflicts`. Each field's first value is in an earlier
-/// document than its second. Written blindly with falling dates, they become the same conflicts again.
+/// Spreads the values of `conflicts` over several documents, keeping the order of each field's values.
+/// Writing the documents without a context and with decreasing timestamps recreates the conflicts.
 ///
 /// # Errors
 ///
-/// If a name is no JSON pointer, or a value cannot be a conflict.
+/// `invalid_argument` if a name is not a JSON pointer to a field, or a value is an object or invalid JSON.
 pub fn conflict_layers(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
     let mut layers: Vec<Object> = Vec::new();
     for (pointer, values) in conflicts {
@@ -51,7 +51,7 @@ fn unescape(name: &str) -> String {
     name.replace("~1", "/").replace("~0", "~")
 }
 
-/// Sets a field. Returns false if its place is taken, as that of `/a/b` is by a value of `/a`.
+/// Sets the field at `path`. Returns false if it exists, or if one of its ancestors is not an object.
 fn insert(object: &mut Object, path: &[String], value: &Bytes) -> bool {
     match path {
         [name] if !object.contains_key(name) => {

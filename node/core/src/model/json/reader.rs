@@ -1,8 +1,8 @@
 //! Checks JSON text and builds its tree, in one pass of `serde_json`.
 //!
-//! Serde gives either the text of a value or its parts, and wants to be told which beforehand. Taking the
-//! text first would read it again at each level. So the reader looks at the value's first byte, and asks for
-//! the parts of objects and arrays, and for the text of scalars.
+//! Serde returns either the raw text of a value or its parsed parts, and the caller must choose in advance.
+//! Taking the raw text first would reparse it at each nesting level. The reader therefore peeks at the
+//! value's first byte, and requests the parts of objects and arrays, but the raw text of scalars.
 
 use std::{borrow::Cow, collections::BTreeSet, fmt, mem};
 
@@ -16,16 +16,16 @@ use serde_json::value::RawValue;
 
 use super::tree::{Json, Object, pointer};
 
-/// The most levels of objects and arrays. The document itself is the first.
+/// Maximum nesting depth of objects and arrays. The document itself is level 1.
 pub const DEPTH_MAX: usize = 32;
-/// The most fields at all levels together. Those within arrays do not count.
+/// Maximum number of fields, summed over all nesting levels. Fields within arrays do not count.
 pub const FIELDS_MAX: usize = 1_024;
-/// The longest name, in bytes of UTF-8 without escapes.
+/// Maximum length of a field name, in bytes of unescaped UTF-8.
 pub const NAME_BYTES_MAX: usize = 1_024;
 
 const REPEATED_NAME: &str = "a field name is repeated";
 
-/// Says why and where a text is refused as a document or a patch.
+/// The reason why a document or patch is invalid, and the position of the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadDocument(String);
@@ -46,7 +46,7 @@ pub fn parse(text: &Bytes) -> Result<Object, BadDocument> {
     parse_with_limit(text, FIELDS_MAX)
 }
 
-/// As [`parse`], with another limit for the fields.
+/// Like [`parse`], but allows `fields_max` fields instead of [`FIELDS_MAX`].
 pub fn parse_with_limit(text: &Bytes, fields_max: usize) -> Result<Object, BadDocument> {
     let unicode = str::from_utf8(text).map_err(|error| {
         let byte = error.valid_up_to() + 1;
@@ -85,14 +85,14 @@ pub fn parse_with_limit(text: &Bytes, fields_max: usize) -> Result<Object, BadDo
 
 struct Reader<'a> {
     text: &'a Bytes,
-    /// The offset behind the last name, scalar or opening bracket.
+    /// The byte offset just past the last name, scalar or opening bracket that was read.
     position: usize,
     depth: usize,
     fields: usize,
     fields_max: usize,
     /// The compact text, so far, of the outermost array that is being read.
     array_text: Vec<u8>,
-    /// After an error: the names that lead to it, the innermost first.
+    /// After an error: the path to the invalid value, innermost name first.
     error_path: Vec<String>,
 }
 
@@ -109,7 +109,7 @@ impl Reader<'_> {
         opens
     }
 
-    /// Steps over a name or a scalar, which is a slice of the text.
+    /// Advances `position` past a name or scalar. `token` must be a slice of `text`.
     fn skip_token<'t>(&mut self, token: &'t RawValue) -> &'t [u8] {
         let token = token.get().as_bytes();
         self.position = token.as_ptr_range().end.addr() - self.text.as_ptr().addr();
@@ -126,7 +126,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Ends an object or array in `array_text`. The bracket replaces the comma behind the last part.
+    /// Appends a closing bracket to `array_text`, replacing any trailing comma.
     fn close_container(&mut self, bracket: u8) {
         self.array_text.pop_if(|last| *last == b',');
         self.array_text.push(bracket);
@@ -143,7 +143,7 @@ impl Reader<'_> {
         BadDocument(if place.is_empty() {
             format!("{prefix}{error}")
         } else {
-            // Long names must not make a long message.
+            // Truncate the path, so that long field names cannot bloat the message.
             format!(
                 "{prefix}{error}, in {:?}",
                 &place[..place.floor_char_boundary(256)]
@@ -168,7 +168,7 @@ fn unescape_name<E: Error>(quoted: &RawValue) -> Result<Cow<'_, str>, E> {
     Ok(name)
 }
 
-/// Reads a value outside of all arrays.
+/// Parses a value that is not inside an array into a [`Json`] tree.
 struct TreeBuilder<'r, 'a>(&'r mut Reader<'a>);
 
 impl<'a> DeserializeSeed<'a> for TreeBuilder<'_, 'a> {

@@ -42,7 +42,7 @@ pub(crate) const RFC_EXAMPLES: &[[&str; 3]] = &[
     ],
 ];
 
-/// Small objects. They share few names, so that patches often meet a field.
+/// Generates small objects from few field names, so that patches often hit an existing field.
 pub(crate) fn object() -> impl Strategy<Value = Value> {
     let scalar = select(vec![
         json!(null),

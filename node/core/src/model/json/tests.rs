@@ -1,4 +1,4 @@
-//! What the reader takes and refuses, and patches against the RFC and another library.
+//! Tests JSON validation, and checks merge patches against RFC 7396 and the `json_patch` crate.
 
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*, sample::Index};

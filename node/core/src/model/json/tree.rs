@@ -1,4 +1,4 @@
-//! The tree of a JSON object: how it is patched, and written as text.
+//! The tree representation of a JSON object, with merge patching and serialization.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -33,7 +33,7 @@ impl Json {
     }
 }
 
-/// Applies a merge patch. The result is no deeper than the deeper of the two.
+/// Applies a merge patch (RFC 7396). The result is nested no deeper than `target` or `patch`.
 pub fn merge_patch(target: &mut Object, patch: &Object) {
     for (name, change) in patch {
         let old = target.remove(name);
@@ -88,7 +88,7 @@ fn write_object(out: &mut Vec<u8>, object: &Object) {
 /// Appends a name as a JSON string.
 #[expect(clippy::missing_panics_doc, reason = "writing to a vector cannot fail")]
 pub fn write_name(out: &mut Vec<u8>, name: &str) {
-    serde_json::to_writer(out, name).expect("a vector takes everything");
+    serde_json::to_writer(out, name).expect("writing to a vector cannot fail");
 }
 
 /// Returns the JSON pointer (RFC 6901) of a path of names.
@@ -102,7 +102,7 @@ pub fn pointer(path: impl IntoIterator<Item = impl AsRef<str>>) -> String {
 }
 
 static CONTENT_TYPE: LazyLock<ContentType> =
-    LazyLock::new(|| "application/json".parse().expect("it is short, and ASCII"));
+    LazyLock::new(|| "application/json".parse().expect("a valid content type"));
 
 /// Returns the media type `application/json`.
 #[must_use]

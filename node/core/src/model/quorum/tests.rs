@@ -1,4 +1,4 @@
-//! Examples and laws of quorums.
+//! Example and property tests of quorums.
 
 use proptest::prelude::*;
 

@@ -23,14 +23,14 @@ pub enum Threshold {
         total: u8,
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
-        /// Set if a number is the bucket's setting. It is then scaled to the replicas of each site and ring.
+        /// Set if a number comes from the bucket's settings, and so is scaled to each site's replica count.
         inherited: Option<BucketDefaults>,
     },
-    /// The fewest that overlap every majority, and every quorum of W.
+    /// The smallest read quorum that overlaps every majority and every write quorum of size W.
     Overlapping {
-        /// W.
+        /// The size of the write quorum to overlap.
         w: u8,
-        /// The bucket's n, if `w` is its setting. Zero for a request's own number.
+        /// The bucket's N if `w` comes from the bucket's settings; zero if the request set `w`.
         bucket_n: u8,
     },
     /// More than half of the owners.
@@ -41,7 +41,7 @@ pub enum Threshold {
     All,
 }
 
-/// Says which numbers of a threshold a request has left to its bucket.
+/// Records which numbers of a threshold were omitted by the request, and come from the bucket's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BucketDefaults {
     settings: QuorumSettings,
@@ -82,8 +82,8 @@ impl QuorumSettings {
         bucket.pw = self.pw;
     }
 
-    /// Returns the settings for `n` replicas. A majority stays a majority. R and PR then rise until they
-    /// overlap each of W and PW that they overlapped before, so R + W > N stays true.
+    /// Scales the settings to `n` replicas, so that a majority stays a majority. R and PR are then raised to
+    /// preserve any overlap with W and PW, so R + W > N stays true.
     #[must_use]
     pub fn scaled(self, n: u8) -> Self {
         if n == self.n {
@@ -117,8 +117,8 @@ impl fmt::Display for QuorumSettings {
     }
 }
 
-/// Translates a quorum among `from` replicas to `to` replicas. A majority stays a majority, and all of three
-/// or more stay all.
+/// Scales a quorum from `from` replicas to `to` replicas. A majority stays a majority. A quorum of all
+/// replicas stays one of all replicas if `from` is at least 3.
 fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
     match quorum {
         _ if from == 0 || from == to => quorum,
@@ -172,7 +172,7 @@ impl Threshold {
         own.with_settings(settings)
     }
 
-    /// Returns this threshold under other settings of its bucket. A request's own numbers stay.
+    /// Replaces the numbers inherited from the bucket with `settings`. Numbers set by the request are kept.
     #[must_use]
     pub const fn with_settings(mut self, settings: QuorumSettings) -> Self {
         if let Self::Count {
@@ -254,7 +254,7 @@ impl Threshold {
         }
     }
 
-    /// Returns the plain numbers for a group of so many `replicas`.
+    /// Resolves the threshold for a site or ring with the given number of `replicas`.
     pub(super) fn for_replica_count(self, replicas: u8) -> Self {
         match self {
             Self::Count {

@@ -1,13 +1,12 @@
 //! Decides when a node must start a new epoch for a key: a new actor in the key's version vector.
 //!
-//! A dot must never be minted twice. So a node may continue to count under an actor only while it
-//! can prove that its state contains everything it ever minted under that actor. Each rule names
-//! one way to lose that proof. Each is a small function of its own, so that its necessity can be
-//! tested: without any one of them, a search over all short histories finds a lost acknowledged
-//! write.
+//! A dot must never be allocated twice. A node may therefore keep using an actor only while it can prove that
+//! its state contains every dot that it has allocated under that actor. Each rule detects one way to lose
+//! that proof. The rules are separate functions so that tests can show each to be necessary: without any one
+//! of them, a search over all short histories finds a lost acknowledged write.
 //!
-//! The functions take what is known of the node *itself*: the highest (epoch, counter) among its
-//! own actors in a version vector, or (0, 0) if there is none.
+//! The rules take the node's own newest entry in a version vector: the highest (epoch, counter) among its
+//! actors, or (0, 0) if there is none.
 
 use quorate_ring::NodeUuid;
 
@@ -78,7 +77,7 @@ pub fn for_write(
     }
 }
 
-/// Returns `NewActorRule::ReceivedOwnDot` if node `uuid` must take a new actor to merge `incoming` into `local`.
+/// Returns the rule, if any, that makes node `uuid` take a new actor to merge `incoming` into `local`.
 #[must_use]
 pub fn for_merge(
     uuid: NodeUuid,
@@ -99,7 +98,7 @@ mod tests {
         assert!(predates_restart((6, 3), 7));
         assert!(
             !predates_restart((0, 0), 7),
-            "no epoch at all is rule 2's business"
+            "`lost_own_writes` handles a missing epoch"
         );
     }
 

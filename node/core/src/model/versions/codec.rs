@@ -1,8 +1,8 @@
 //! The compact encoding of version vectors and numbers, shared by records and contexts.
 //!
-//! Numbers are little-endian base-128 varints in their shortest form, and sets are strictly
-//! ascending. So equal content has equal bytes, and a reader refuses everything else. It never
-//! panics, and allocates no more than the input justifies.
+//! Numbers are little-endian base-128 varints in their shortest form, and sets are strictly ascending. The
+//! encoding is therefore canonical, and the reader rejects non-canonical input. It never panics, and its
+//! allocations are proportional to the size of the input.
 
 use bytes::{BufMut, BytesMut};
 use quorate_ring::NodeUuid;
@@ -142,8 +142,8 @@ impl<'a> Reader<'a> {
         Err(Malformed)
     }
 
-    /// Reads the length of a list whose items take at least `item_bytes_min` bytes. Fails if the remaining input
-    /// is too short for that many items.
+    /// Reads the length of a list whose items take at least `item_bytes_min` bytes. Fails if the remaining
+    /// input is too short for that many items.
     pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
         let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
         let fits = count <= self.unread.len() / item_bytes_min;
@@ -169,7 +169,7 @@ impl<'a> Reader<'a> {
                 entries.push((Actor { uuid, epoch }, self.varint()?));
             }
         }
-        // Refuse a version vector that lists one node UUID in two groups: then either its actors are out of
+        // Reject a version vector that lists one node UUID in two groups: then either its actors are out of
         // order, or there are fewer distinct UUIDs than groups.
         let split = entries
             .windows(2)

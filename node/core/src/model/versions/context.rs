@@ -5,7 +5,7 @@
 //! BLAKE3 hash over the cluster, the bucket, the key and its content. It is opaque but not secret:
 //! its version vector contains node UUIDs and counters, and of values only hashes.
 //!
-//! Not decided here: where the cluster's secret comes from, and how it is rotated.
+//! The distribution and rotation of the cluster's secret are handled elsewhere.
 
 use std::fmt;
 
@@ -38,22 +38,22 @@ const OP_BYTES: usize = 24;
 /// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
-    /// Covers every version that the writer was shown.
+    /// Covers every version that the writer has read.
     pub vector: VersionVector,
-    /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
+    /// The ids of the operations that wrote the versions the writer has read, strictly ascending.
     pub seen_ops: Vec<OpId>,
-    /// In last-write-wins buckets: the highest timestamp that the writer was shown.
+    /// In last-write-wins buckets: the highest timestamp that the writer has read.
     pub timestamp: Option<HlcTimestamp>,
-    /// In counter buckets: the state of each shard that the writer was shown.
+    /// In counter buckets: the state of each shard that the writer has read.
     pub counter: Option<Box<CounterContext>>,
-    /// In document buckets: the hashes of the fields that the writer was shown.
+    /// In document buckets: the hashes of the fields that the writer has read.
     pub field_hashes: FieldHashes,
-    /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
-    /// values expire without a change of the version vector.
+    /// A hash of the values that were read; zero if there were none. Long polls compare it to detect expiry,
+    /// which does not change the version vector.
     pub values_hash: u32,
 }
 
-/// Why a node refused the causal context that a client sent.
+/// Why a node rejected the causal context that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadContext {
     /// The context was issued for another key.
@@ -81,7 +81,7 @@ impl Context {
         }
     }
 
-    /// Sets the highest last-write-wins timestamp that the writer was shown.
+    /// Sets the highest last-write-wins timestamp that the writer has read.
     #[must_use]
     pub fn with_timestamp(self, timestamp: Option<HlcTimestamp>) -> Self {
         Self { timestamp, ..self }
@@ -176,7 +176,7 @@ impl ContextKey {
             Err(Malformed) => return Err(BadContext::NotAuthentic),
         }
         if !constant_time_eq(&self.mac(cluster, key, body), mac) {
-            // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
+            // The MAC is wrong, so the context is rejected in any case. The unauthenticated hash of the
             // key only selects the more helpful error.
             let hash = reader.array().map(u32::from_le_bytes);
             return match hash {
@@ -198,7 +198,7 @@ impl ContextKey {
         *hash
             .as_bytes()
             .first_chunk()
-            .expect("a hash is longer than its part")
+            .expect("a hash is longer than a MAC")
     }
 }
 
@@ -221,8 +221,8 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
             id: u128::from_le_bytes(reader.array()?),
         });
     }
-    // The version vector and the number of bytes that are left tell the optional last part: a document's
-    // hashes, a timestamp, or a counter's state.
+    // The optional trailer has no tag. Its length and the version vector determine whether it holds a
+    // document's field hashes, a timestamp, or a counter's state.
     let has_fields = reader.remaining() > 8 && !vector.has_synthetic_actor();
     let fields = has_fields
         .then(|| FieldHashes::decode_from(&mut reader))
@@ -257,7 +257,7 @@ fn read_counter(
     };
     let voted = round()?;
     let base = round()?;
-    // The first entry of the version vector belongs to the base.
+    // Skip the first entry of the version vector, which stands for the compacted base and is not a shard.
     let shards = vector.iter().skip(1).map(|(actor, n)| {
         let total = reader.signed()?;
         Ok((actor, ShardTotal { n, total }))

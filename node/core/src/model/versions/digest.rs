@@ -1,9 +1,8 @@
 //! Hashes the part of a key's state that must be equal at all owners: its versions and its version vector.
 //!
-//! Remembered operation ids are left out, because each replica forgets them at its own time. A
-//! version counts with its dot, and with whether it still has a value. That is enough: a dot names
-//! only one version, a renewal raises the version vector, and each replica removes expired values at its
-//! own time.
+//! Recent operation ids are excluded, because replicas forget them at different times. For each version, the
+//! hash covers its dot and whether it still has a value, since replicas also remove expired values at
+//! different times. That suffices: a dot identifies one version, and a TTL renewal raises the version vector.
 
 use std::borrow::Borrow;
 
@@ -27,7 +26,7 @@ pub(crate) fn digest(version_set: &VersionSet) -> u128 {
 }
 
 /// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
-/// A client can compute the same digest from the answer to a read.
+/// A client can compute the same digest from the response to a read.
 pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
     values.into_iter().fold(0, |hash, value| {
         let Version {

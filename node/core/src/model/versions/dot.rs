@@ -1,7 +1,7 @@
-//! Names for the history of a key at a node (actor), for a write (dot), and for a request
-//! (operation id).
+//! Identifiers for a node's sequence of writes to a key (actor), for one write (dot), and for a client's
+//! request (operation id).
 //!
-//! A dot is used once and never again, even if data is lost or restored; see [`super::rules`].
+//! A dot is never reused, even if data is lost or restored; see [`super::actor_rules`].
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 /// longer prove that it knows all those writes, it starts a new epoch, which is a new actor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The UUID of the data directory (node) that mints the dots.
+    /// The UUID of the data directory (node) that allocates the dots.
     pub uuid: NodeUuid,
     /// Distinguishes the successive actors of one node UUID. Above zero, and never reused: the node
     /// reserves these numbers on disk in advance.
@@ -22,14 +22,14 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// True for an entry of a version vector that belongs to no node. A mode that computes its version
-    /// vector adds one.
+    /// True for a placeholder actor that belongs to no node. Modes that derive their version vector from
+    /// other state, such as counters, add one.
     pub(crate) fn is_synthetic(self) -> bool {
         self.uuid == NodeUuid::ANY
     }
 }
 
-/// The unique name of one write to one key.
+/// The unique identifier of one write to one key: an actor and its sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The actor that coordinated the write.
@@ -48,12 +48,12 @@ pub struct OpId {
     pub id: u128,
 }
 
-/// A 96-bit hash of an operation id. A key stores these instead of the full ids of its superseded
-/// operations, to save space: a hot key remembers many. The ids of one [writer](quorate_wire::op_id) are
-/// neighbours in the order of hashes, and ascend by their numbers.
+/// A 96-bit hash of an operation id. A key stores these instead of the full ids of its superseded operations,
+/// because a hot key remembers many. The hashes of one [writer](quorate_wire::op_id) sort next to each other,
+/// in the order of their sequence numbers.
 ///
-/// A new write whose hash equals a remembered one would be taken for a retry. An attacker gains nothing by
-/// that: whoever can write the key can also delete it.
+/// A new write whose hash collides with a remembered one is mistaken for a retry. This gives an attacker
+/// nothing: anyone who can write the key can also delete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpHash {
     /// 48 bits of the writer's hash, and then the operation's number.
@@ -63,7 +63,7 @@ pub struct OpHash {
 }
 
 impl OpHash {
-    /// The length of the encoding.
+    /// The encoded length in bytes.
     pub const BYTES: usize = 12;
 
     /// Makes a hash for a test. Small numbers belong to different writers.
@@ -95,21 +95,21 @@ impl OpHash {
         bytes
     }
 
-    /// True if this is a later operation of the writer of `earlier`.
+    /// True if both operations have the same writer, and this one has the higher sequence number.
     pub(super) const fn is_later_of_same_writer(self, earlier: Self) -> bool {
         self.writer_and_seq >> u16::BITS == earlier.writer_and_seq >> u16::BITS
             && earlier.writer_and_seq < self.writer_and_seq
     }
 
-    /// True for one of `count` ids, on average.
+    /// Deterministic sampling: true for one in `count` ids, on average.
     pub(super) const fn is_sampled_one_in(self, count: usize) -> bool {
         (self.id_hash as usize).is_multiple_of(count)
     }
 }
 
 impl OpId {
-    /// Returns the time of the first attempt of a write that was applied at `applied_ms`, in unix
-    /// milliseconds. That is `applied_ms` itself if the id has no date of the day before.
+    /// Returns when the write was first sent, in Unix milliseconds, from the time embedded in its id. Falls
+    /// back to `applied_ms` if the id has no time within the 24 hours before `applied_ms`.
     pub(super) fn first_sent_ms(self, applied_ms: u64) -> u64 {
         const DAY_MS: u64 = 24 * 3_600 * 1_000;
         let credible = applied_ms.saturating_sub(DAY_MS)..=applied_ms;

@@ -1,10 +1,10 @@
-//! Changes a version set on a replica, in the only two ways there are: by a write that the replica
-//! coordinates, and by a state that it receives.
+//! Implements the two ways in which a replica changes a version set: coordinating a write, and merging a
+//! state received from another node.
 //!
 //! Both start a new epoch (a new actor) when [`actor_rules`] require it. The epoch comes from a *lease*: a
 //! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
-//! send the returned version set to other replicas at once, but must acknowledge only after it is on disk.
-//! `NewActorRule::Restart` covers a crash in between.
+//! send the returned version set to other replicas immediately, but must acknowledge only after it is on
+//! disk. `NewActorRule::Restart` covers a crash in between.
 
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
@@ -43,7 +43,7 @@ pub struct DotAllocator {
 pub struct LeaseExhausted;
 
 impl DotAllocator {
-    /// Makes a minter for the epochs from `lease_start` up to, but not including, `lease_end`. No
+    /// Creates an allocator for the epochs from `lease_start` up to, but not including, `lease_end`. No
     /// earlier process of this data directory may have been allowed to use any of them.
     ///
     /// # Panics
@@ -60,7 +60,7 @@ impl DotAllocator {
         }
     }
 
-    /// The UUID of the data directory for which this minter hands out actor epochs.
+    /// The UUID of the data directory for which this allocator hands out actor epochs.
     #[must_use]
     pub const fn uuid(&self) -> NodeUuid {
         self.uuid
@@ -121,8 +121,8 @@ impl DotAllocator {
         self.lease_end = lease_end;
     }
 
-    /// Returns the actor under which this node writes to a key with this version vector, and why it is a
-    /// new one.
+    /// Returns the actor for this node's next write to a key with the given version vector. If the actor is
+    /// new, also returns the rule that required it.
     ///
     /// # Errors
     ///
@@ -163,24 +163,24 @@ pub struct VersionWrite {
     pub value: Option<Bytes>,
     /// The new value's media type.
     pub content_type: Option<ContentType>,
-    /// The time under which the key remembers the write, in unix milliseconds. Not before `sent_ms`,
-    /// unless the write may be backdated.
+    /// The write time to store in the record, in Unix milliseconds. Not before `sent_ms`, unless the write
+    /// may be backdated.
     pub written_at_ms: u64,
-    /// If the write may have been applied before: a time that is not after that of any attempt.
+    /// If the write may be a retry: a lower bound on the send times of all its attempts, in Unix ms.
     pub sent_ms: Option<u64>,
-    /// When the value expires, in unix milliseconds.
+    /// When the value expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
     /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
     /// it above the versions that the write replaces.
     pub timestamp: Option<HlcTimestamp>,
-    /// Decides whether the write keeps its timestamp, and whether a counter has it among its duplicates.
+    /// Whether this may be a retry. A retry keeps its timestamp, and counters track it for deduplication.
     pub retry: RetryStatus,
-    /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
+    /// Current time in Unix milliseconds. Used for expiry, and to forget old operation ids.
     pub now_ms: u64,
 }
 
 impl VersionWrite {
-    /// True if `local`, which does not know this write, may have applied and forgotten it.
+    /// True if `local` may have applied this write and since evicted its operation id.
     pub(crate) fn may_be_forgotten(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
         sent_ms.is_some_and(|sent_ms| local.may_have_evicted_op(self.op, sent_ms))
@@ -245,7 +245,7 @@ pub fn coordinate_with_rule(
         };
     }
     if write.context.seen_ops.contains(&write.op) {
-        // The writer has read a version with this operation id, so the id is reused, and this is no retry.
+        // The client has already read a version with this operation id, so the id is reused, not retried.
         return ApplyOutcome::OpIdReused;
     }
     if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
@@ -281,7 +281,7 @@ pub fn coordinate_with_rule(
 }
 
 /// Returns the next dot of the node's current actor. The version vector must cover all dots that this
-/// actor has minted.
+/// actor has allocated.
 fn next_dot(vector: &VersionVector, uuid: NodeUuid) -> Dot {
     let (epoch, n) = vector.newest_entry_of(uuid);
     let actor = Actor { uuid, epoch };
@@ -353,7 +353,7 @@ pub fn receive_with_rule(
         Some(local) => !version_set.merge(local)?,
         None => true,
     };
-    // A higher ballot replaces the version vector of a strong key, and a fold shortens that of a counter.
+    // The vector can legitimately shrink for strong keys (on a higher ballot) and counters (on compaction).
     if let Some(local) = local
         && version_set.ballot().is_none()
         && !version_set.rules().computes_vector()

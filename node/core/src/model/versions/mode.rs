@@ -1,4 +1,4 @@
-//! The modes of a bucket. Each has its rules in one module, and this file chooses among them.
+//! Bucket modes, which resolve concurrent writes. Each has its own module, and this file dispatches to them.
 //!
 //! | module | concurrent writes | in the literature |
 //! |---|---|---|
@@ -9,12 +9,12 @@
 //! | [`document`] | merge field by field | observed-remove map of multi-value registers (a CRDT) |
 //! | [`strong`] | are put in one order | linearizable register (`CASPaxos`) |
 //!
-//! The rest of the node does not test for a mode. It asks `BucketRules`, `WriteRules` or `RecordRules`.
+//! Other code does not match on the mode, but consults `BucketRules`, `WriteRules` or `RecordRules`.
 //!
 //! # Adding a mode
 //!
-//! Write a module that answers those three, and applies and merges its writes. Add its variants to [`Mode`],
-//! [`ModeState`] and `WriteEffect`. The compiler then asks for an arm in each `match` here, in
+//! Write a module that defines these three sets of rules, and applies and merges writes. Add its variants to
+//! [`Mode`], [`ModeState`] and `WriteEffect`. The compiler then reports the missing `match` arms here, in
 //! `replica::coordinate`, and in `storage::format`.
 
 mod conflicts;
@@ -53,7 +53,7 @@ pub(crate) const fn of(bucket: &BucketInfo) -> &'static BucketRules {
 }
 
 impl WriteEffect {
-    /// Returns what this write demands of its coordinator.
+    /// Returns the rules that a coordinator must follow for this kind of write.
     pub(crate) const fn rules(&self) -> WriteRules {
         match *self {
             Self::AddSibling | Self::UpdateSiblings | Self::AddSetMember | Self::DeleteCounter => {
@@ -80,7 +80,7 @@ impl VersionSet {
         }
     }
 
-    /// Of two states of a key, returns one that has the bucket's mode. An empty state has the default mode.
+    /// Returns the state to dispatch on: `self`, unless it has the default mode, as every empty state does.
     pub(super) fn whichever_has_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
         if self.mode == ModeState::default() {
             other
@@ -128,9 +128,9 @@ impl VersionSet {
         }
     }
 
-    /// Completes the outline of a delta from the `local` state, so that it can be merged into that state.
-    /// Returns false if `local` does not include `base`; the outline must then be dropped. A whole state has
-    /// an empty base, and needs nothing.
+    /// Fills in the parts that this delta omits from `local`, so that the two can be merged. Returns false if
+    /// `local` does not include `base`; the delta must then be dropped. A full state has an empty `base`, and
+    /// is left unchanged.
     #[must_use]
     pub fn complete_delta(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
         if base.is_empty() {
@@ -147,13 +147,13 @@ impl VersionSet {
         }
     }
 
-    /// Removes what expired at or before `before_ms`. Returns true if the state changed.
+    /// Removes the values that expired at or before `before_ms` (Unix ms). Returns true if the state changed.
     pub fn expire(&mut self, before_ms: u64) -> bool {
         match self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => self.expire_values(before_ms),
             ModeState::Counter(_) => self.change_counter(|counter| counter.expire(before_ms)),
             ModeState::Document(_) => self.expire_document(before_ms),
-            // A proposer writes a tombstone instead, so that all readers agree on the moment.
+            // Strong keys expire by writing a tombstone through Paxos, so that all readers agree on when.
             ModeState::Strong { .. } => false,
         }
     }

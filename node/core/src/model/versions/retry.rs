@@ -1,6 +1,6 @@
 //! The retry status of a write.
 
-/// What is known about other attempts of a write. Each level calls for the precautions of the lower ones too.
+/// How likely a write is to be a retry. Each level also implies the precautions of the lower levels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetryStatus {
     /// This is the first attempt.
@@ -8,7 +8,7 @@ pub enum RetryStatus {
     No,
     /// The caller chose the operation id, and may have used it before.
     Possible,
-    /// Another attempt with the same date may exist, for example because this one was delayed.
+    /// Another attempt with the same send time may exist, for example because this one was delayed.
     SameDate,
     /// A client or a forwarding node has sent the write before, and does not know the outcome.
     Resent,
@@ -20,7 +20,7 @@ impl RetryStatus {
         self >= Self::Possible
     }
 
-    /// Whether the write must not get a higher timestamp than another attempt with its date.
+    /// Whether the write's timestamp must not be raised, because other attempts have the same send time.
     pub(crate) fn keeps_timestamp(self) -> bool {
         self >= Self::SameDate
     }

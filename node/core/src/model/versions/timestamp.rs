@@ -1,8 +1,8 @@
-//! Stamps: hybrid logical timestamps, for buckets in which the last write wins.
+//! Hybrid logical clock (HLC) timestamps, for last-write-wins buckets.
 //!
-//! The upper 48 bits are unix milliseconds, the lower 16 bits a counter. The counter keeps the
-//! stamps of a node distinct, and allows a stamp directly above any other. `cluster::hybrid_clock`
-//! decides which time a stamp gets, and which stamps are accepted.
+//! The upper 48 bits are Unix milliseconds, and the lower 16 bits a counter. The counter keeps a node's
+//! timestamps distinct, and gives every timestamp an immediate successor. `cluster::hybrid_clock` issues
+//! timestamps, and decides which ones to accept from other nodes.
 
 use std::fmt;
 
@@ -16,26 +16,26 @@ const COUNTER_BITS: u32 = 16;
 pub struct HlcTimestamp(u64);
 
 impl HlcTimestamp {
-    /// Returns the lowest timestamp within the unix millisecond `ms`.
+    /// Returns the lowest timestamp within the Unix millisecond `ms`.
     #[must_use]
     pub const fn at_ms(ms: u64) -> Self {
         let most = u64::MAX >> COUNTER_BITS;
         Self(if ms < most { ms } else { most } << COUNTER_BITS)
     }
 
-    /// Makes a stamp from the number that [`get`](Self::get) returned.
+    /// Makes a timestamp from the number that [`get`](Self::get) returned.
     #[must_use]
     pub const fn new(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// The stamp as a number, for encoding.
+    /// The timestamp as a number, for encoding.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The unix milliseconds of the stamp.
+    /// The Unix milliseconds of the timestamp.
     #[must_use]
     pub const fn ms(self) -> u64 {
         self.0 >> COUNTER_BITS

@@ -10,7 +10,7 @@
 //!
 //! Each mode of a bucket is a variant of [`ModeState`], and has its rules in [`super::mode`].
 //!
-//! Not decided here: who mints dots, see [`super::coordinate`].
+//! Dots are allocated by [`super::coordinate`].
 
 mod delta;
 mod recent_ops;
@@ -44,11 +44,11 @@ pub struct Sibling {
     pub op: OpId,
     /// Hash of the request that wrote the version, to distinguish a retry from a reused operation id.
     pub request_hash: u64,
-    /// When the write was applied, in unix milliseconds. It never decides between values.
+    /// When the write was applied, in Unix milliseconds. Never used to resolve conflicts.
     pub written_at_ms: u64,
-    /// When the value expires, in unix milliseconds.
+    /// When the value expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// When the value was last renewed, in unix milliseconds; zero if never. It rises with each renewal.
+    /// When the value was last renewed, in Unix milliseconds; zero if never. It rises with each renewal.
     pub renewed_at_ms: u64,
 }
 
@@ -80,7 +80,7 @@ impl Sibling {
 /// The operations that wrote the versions which a merge discards. Usually there is one.
 pub(super) type SupersededOps = SmallVec<[RecentOp; 2]>;
 
-/// Merge error: one dot names two different versions, because a node minted it twice or a version was
+/// Merge error: one dot names two different versions, because a node allocated it twice or a version was
 /// silently corrupted. The merge fails, because keeping either version could lose a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("two different versions have the same dot {dot}")]
@@ -101,7 +101,7 @@ pub enum ModeState {
         timestamp: HlcTimestamp,
     },
     /// A strongly consistent (Paxos) key. There is exactly one version, and the version vector covers
-    /// only its dot. Operation ids are kept in `state`, so the version set's `recent` list is empty.
+    /// only its dot. Operation ids are kept in `state`, so the version set's `recent_ops` list is empty.
     Strong {
         /// The number of the Paxos round that proposed this state. This number and the version's dot
         /// together form the state's ballot.
@@ -112,12 +112,12 @@ pub enum ModeState {
     /// An integer whose increments add up. The only version, and the version vector, are derived from
     /// this state.
     Counter(Box<Counter>),
-    /// A JSON object that merges field by field. The only version is derived from this state, and `recent_ops`
-    /// lists all recent operations, superseded or not.
+    /// A JSON object that merges field by field. The only version is derived from this state, and
+    /// `recent_ops` lists all recent operations, superseded or not.
     Document(Arc<Document>),
 }
 
-/// All that one replica knows of one key.
+/// One replica's state of one key: its versions, version vector and recent operation ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionSet {
     /// The key's versions, strictly ascending by dot. `vector` covers every one of these dots.
@@ -129,7 +129,7 @@ pub struct VersionSet {
     pub(super) mode: ModeState,
 }
 
-/// What a write has added to a state.
+/// The change that one write made to a key, which is replicated instead of the full state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
     /// The version vector of the state before the write.
@@ -198,7 +198,7 @@ impl VersionSet {
         !self.siblings.is_empty() && self.live_values(now_ms).next().is_none()
     }
 
-    /// Returns the concurrent values that a merged version does not show, by their JSON pointers.
+    /// Returns the losing concurrent values of a document's fields, by JSON pointer. Empty in other modes.
     #[must_use]
     pub fn conflicts(&self) -> Conflicts {
         self.rules().conflicts(usize::MAX).by_pointer
@@ -227,20 +227,20 @@ impl VersionSet {
         &self.recent_ops
     }
 
-    /// Returns the list of superseded operations, so that the caller can move its page to another buffer.
+    /// Returns the superseded operations, so that the caller can move their segment to another buffer.
     pub(crate) const fn recent_ops_mut(&mut self) -> &mut RecentOps {
         &mut self.recent_ops
     }
 
-    /// Returns the time, in unix milliseconds, up to which this key has dropped old operation ids. A
+    /// Returns the time, in Unix milliseconds, up to which this key has dropped old operation ids. A
     /// retry of a write sent up to then may not be recognised. Zero if no id was dropped.
     #[must_use]
     pub const fn dedup_horizon_ms(&self) -> u64 {
         self.recent_ops.dedup_horizon_ms
     }
 
-    /// True if an operation that this key does not [know](Self::find_op) may have been applied nevertheless.
-    /// It was not sent before `sent_ms`.
+    /// True if `op`, first sent at or after `sent_ms`, may have been applied and its id since evicted.
+    /// Meaningful only if [`find_op`](Self::find_op) does not find it.
     #[must_use]
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
@@ -263,21 +263,20 @@ impl VersionSet {
     /// was a duplicate of a listed version's request. The end of every such chain is in the list.
     /// So a write that replaces the listed versions replaces nothing else that is live.
     ///
-    /// A live version that this state has never seen is not covered: its dot (a, n) is above the
-    /// version vector's entry for a. For an actor mints its dots one after the other, each from a state that
-    /// holds the earlier ones, and [`super::rules`] end the actor when that can no longer be
-    /// proved.
+    /// A live version that this state has never seen is not covered: its dot (a, n) is above the version
+    /// vector's entry for a. This holds because an actor allocates its dots in order, each from a state that
+    /// contains the earlier ones, and [`super::actor_rules`] retire the actor when that is in doubt.
     ///
-    /// So a context must be taken from the same version set as the list, and the list must be
-    /// complete. The version vector of a later state would cover versions that the client was never shown.
-    /// The same goes for the context of a write joined with its new dot. A hidden version (expired,
-    /// or a tombstone beside values) counts as shown: its absence from the list is the information.
+    /// A context must therefore come from the same version set as the list, and the list must be complete.
+    /// The version vector of a later state would cover versions that the client never read, and so would a
+    /// write's context joined with its new dot. A hidden version (expired, or a tombstone beside values)
+    /// counts as read, because the client has observed its absence.
     #[must_use]
     pub fn context(&self) -> Context {
         self.rules().context(self)
     }
 
-    /// Returns the context for a reader who is shown the values that are live at `now_ms`.
+    /// Returns the context for a response that contains the values live at `now_ms` (Unix ms).
     #[must_use]
     pub fn context_at(&self, now_ms: u64) -> Context {
         let hash = self.visible_values_hash(now_ms);
@@ -289,7 +288,7 @@ impl VersionSet {
         }
     }
 
-    /// Hashes the values that a reader is shown at `now_ms`. `None` if there are none.
+    /// Hashes the values that are visible at `now_ms`. `None` if there are none.
     fn visible_values_hash(&self, now_ms: u64) -> Option<u32> {
         self.visible_values(now_ms)
             .map(|(dot, sibling)| self.rules().value_hash(dot, sibling))
@@ -313,8 +312,8 @@ impl VersionSet {
         is_same && self.rules().is_unchanged_since(self, context)
     }
 
-    /// Returns a copy with every value replaced by one zero byte, for scans and digest reads. Empty values
-    /// stay, so that members can be told from other values. So does a computed value.
+    /// Returns a copy with each value replaced by one zero byte, for scans and digest reads. Empty values are
+    /// kept, because they mark set members. Counters and documents are copied unchanged.
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
@@ -383,8 +382,8 @@ impl VersionSet {
         self.rules().is_confirmed_by(self, merged)
     }
 
-    /// Returns the state that a client is shown at `now_ms`. A computed value changes when a part of it
-    /// expires. Stored values stay, and [`live_values`](Self::live_values) hides them.
+    /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
+    /// removed. Other modes are unchanged, because [`live_values`](Self::live_values) hides expired values.
     #[must_use]
     pub fn visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
@@ -426,19 +425,19 @@ impl VersionSet {
         Ok(changed)
     }
 
-    /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
+    /// Adopts the later deduplication horizon, and evicts excess operation ids. True if the horizon advanced.
     pub(super) fn merge_dedup_horizon(&mut self, other: &Self) -> bool {
         let horizon_ms = self.dedup_horizon_ms().max(other.dedup_horizon_ms());
         let changed = self.dedup_horizon_ms() < horizon_ms;
         self.recent_ops.dedup_horizon_ms = horizon_ms;
-        // A merge has no time, and dates may come from a wrong clock. So it only follows the coordinators.
+        // Write times may come from a wrong clock, so age out only the ids that a coordinator already has.
         let proven_ms = horizon_ms.saturating_add(WRITER_RETENTION_MS + 1);
         self.recent_ops
             .evict_oldest(self.last_write_ms().min(proven_ms));
         changed
     }
 
-    /// When the first of the values, or the first window of a counter, expires, in unix milliseconds.
+    /// When the first of the values, or the first window of a counter, expires, in Unix milliseconds.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
         self.rules().expires_at_ms(self)
@@ -454,7 +453,7 @@ impl VersionSet {
         }
     }
 
-    /// Returns the latest of all times in this state, in unix milliseconds: the write and expiry times
+    /// Returns the latest of all times in this state, in Unix milliseconds: the write and expiry times
     /// of its versions, and the times of its recent operations.
     #[must_use]
     pub fn modified_at_ms(&self) -> u64 {
@@ -479,7 +478,7 @@ impl VersionSet {
 
     /// Removes the values that expired at or before `before_ms`. Returns true if there were any.
     ///
-    /// The version keeps its dot and loses only its value, so no dot is minted and the version vector does
+    /// The version keeps its dot and loses only its value, so no dot is allocated and the version vector does
     /// not change. Each replica does this independently, and all reach the same state: if one
     /// replica has the value and another does not, the merge removes it.
     pub(super) fn expire_values(&mut self, before_ms: u64) -> bool {
@@ -535,7 +534,7 @@ impl VersionSet {
         self.recent_ops.evict_oldest(now_ms);
     }
 
-    /// Returns when the newest version was written or renewed, in unix milliseconds.
+    /// Returns when the newest version was written or renewed, in Unix milliseconds.
     pub(super) fn last_write_ms(&self) -> u64 {
         let versions = self
             .siblings()

@@ -1,6 +1,6 @@
-//! Decides whether a coordinator may apply a write to the merged state of its key, and names the refusals.
+//! The preconditions and limits that a coordinator checks before a write, and the reasons for a rejection.
 //!
-//! An operation that was already applied always passes, because its answer is the version that it wrote.
+//! A retry of an applied operation always passes, so that it returns the version that it wrote.
 
 use quorate_wire::Limit;
 
@@ -13,7 +13,7 @@ use super::{
 #[derive(Debug)]
 pub(crate) struct WriteChecks {
     pub(crate) precondition: Precondition,
-    /// True if disk space runs out.
+    /// True if free disk space is too low to accept new values.
     pub(crate) disk_low: bool,
     /// If the key has this many live versions, a write must replace at least one of them.
     pub(crate) siblings_max: usize,
@@ -75,7 +75,7 @@ impl WriteChecks {
         if holds {
             Ok(())
         } else if write.may_be_forgotten(local) {
-            // Its own first attempt may be why the condition fails.
+            // The condition may have failed only because an earlier attempt of this write succeeded.
             Err(Rejection::TooOld)
         } else {
             Err(Rejection::PreconditionFailed)
@@ -83,11 +83,11 @@ impl WriteChecks {
     }
 }
 
-/// Why a replica has refused a write, a merge or another job. The key is unchanged.
+/// Why a replica has rejected a write, a merge or another job. The key is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// The local record is unreadable. The caller should read the key from the other replicas, and
-    /// retry with their state as `Intent::base`.
+    /// retry with their state as `WriteIntent::base`.
     Unreadable,
     OpIdReused,
     /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of
@@ -108,20 +108,20 @@ pub(crate) enum Rejection {
     PreconditionFailed,
     /// The mode does not allow the result of the write. The text says why.
     Invalid(String),
-    /// A renewal has found no live value.
+    /// A TTL renewal found no live value.
     NoValue,
-    /// A renewal has found different values.
+    /// A TTL renewal found siblings with different values.
     ValuesDiffer,
     /// The counter has its maximum of shards or duplicates.
     CounterFull,
-    /// The write needs something that its context has seen, and this replica does not hold.
+    /// The write's context covers versions that this replica has not received yet.
     BehindContext,
     /// A document has changed or expired since it was read, so that a put cannot be merged into it.
     Overtaken,
-    /// The context of a counter's delete was read before the last vote on a fold.
+    /// The context of a counter delete was read before the last vote on a counter compaction.
     OutdatedContext,
     EqualDotsDiffer,
-    /// The state to merge was read before tombstones in its token range were collected. Read it again.
+    /// The state to merge was read before tombstones in its token range were purged. Read it again.
     StaleGcEpoch,
     /// The local state does not include the base of a delta. Send the whole record.
     BaseMissing,
@@ -138,7 +138,7 @@ impl From<ReceiveError> for Rejection {
 }
 
 impl Rejection {
-    /// The name of the refusal in messages between nodes.
+    /// The name of the rejection in messages between nodes.
     pub(crate) fn name(&self) -> String {
         if let Self::Limit(limit) = self {
             return limit.to_string();

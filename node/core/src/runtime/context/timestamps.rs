@@ -1,6 +1,6 @@
 //! Keeps this node's time close to the cluster's.
 //!
-//! Peers report their clocks when they answer heartbeats. While there is a last-write-wins bucket,
+//! Peers report their clocks in heartbeat responses. While there is a last-write-wins bucket,
 //! the node also stores an upper bound for the timestamps that it issues. It checks that bound every
 //! few seconds, early enough that the time never reaches it.
 
@@ -15,14 +15,14 @@ use crate::{
 };
 
 impl Cx<'_> {
-    /// Answers a peer's heartbeat with this node's wall clock.
+    /// Responds to a peer's heartbeat with this node's wall clock.
     pub(crate) fn send_wall_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let response = self.cluster.heartbeats.response(id, wall_ms);
         self.out.send(to, TrafficClass::Gossip, response);
     }
 
-    /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.
+    /// Records the wall clock in a peer's heartbeat response, unless the response was delayed.
     pub(crate) fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
@@ -50,7 +50,7 @@ impl Cx<'_> {
         self.clock.set_site_members(in_site.collect());
     }
 
-    /// True if this process has heard the clocks of a majority of the ring, its own included.
+    /// True if this process has sampled the clocks of a majority of the ring, its own included.
     pub(crate) const fn has_compared_clocks(&self) -> bool {
         self.clock.has_majority()
     }
@@ -60,7 +60,7 @@ impl Cx<'_> {
         self.clock.is_agreed_by_all_sites(self.now)
     }
 
-    /// True while the lease of timestamps is on its way from or to the disk.
+    /// True while the stored upper bound on this node's timestamps is being read or written.
     pub(crate) const fn is_renewing_timestamp_lease(&self) -> bool {
         self.clock.is_renewing_bound()
     }

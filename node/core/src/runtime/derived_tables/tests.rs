@@ -1,4 +1,4 @@
-//! Adds a fourth derived table to a node, and takes it through the whole life cycle.
+//! Adds a toy derived table to a node, and takes it through the whole life cycle.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -19,7 +19,7 @@ const COMPLETE_MARKER: &[u8] = b"names";
 #[derive(Debug)]
 struct ToyTable {
     rebuild: Rebuild,
-    /// Tells the test of each finished write whether it was stored.
+    /// Reports to the test whether each finished write was stored.
     outcomes: SyncSender<bool>,
 }
 
@@ -132,7 +132,7 @@ fn put(fixture: &mut Fixture, key: &str) {
     fixture.put(key, |write| write.w = Some(1));
 }
 
-/// Returns the number of rows if the disk says that the table is complete, and checks that it is.
+/// If the table is marked complete on disk, checks it against the records and returns its row count.
 fn checked_row_count(fixture: &Fixture) -> Option<usize> {
     let meta = fixture.table(Table::Meta);
     meta.iter().find(|(key, _)| key == COMPLETE_MARKER)?;
@@ -144,7 +144,7 @@ fn checked_row_count(fixture: &Fixture) -> Option<usize> {
     Some(records.len())
 }
 
-/// A loss in derived tables only. Unlike a loss of records, a single node closes it by itself.
+/// A gap (lost range) that affects only derived tables, so a node can close it without other replicas.
 const DERIVED_GAP: Gap = Gap {
     bucket: Some(BucketId(u64::MAX)),
     ..Gap::new(0, 0)
@@ -187,7 +187,7 @@ fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
     fixture.advance_ms(1);
     fixture.release_disk();
     fixture.hold_disk();
-    // The batch that closes the gap reaches the disk, and the node might crash before it hears of that.
+    // The batch that closes the gap is on disk, but its completion is withheld, as if the node had crashed.
     fixture.advance_ms(3_000);
     assert!(
         fixture
@@ -221,7 +221,7 @@ fn derived_table_is_invalidated_and_rebuilt_after_quarantine() {
 fn derived_table_ignores_scan_from_before_data_loss() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.hold_disk();
-    // The table reads that it has no rows to clear. Then it gets one, whose record is lost.
+    // The table's scan finds no rows to clear. Then a row is added whose record is lost.
     fixture.advance_ms(1);
     fixture.write(vec![put_row(b"lost")]);
     fixture.node.handle_gaps(vec![DERIVED_GAP]);

@@ -1,12 +1,11 @@
-//! Tracks one kind of request: learns its usual latency, and decides whether too many requests are slow.
+//! Tracks the baseline latency of one kind of request, and detects when too many requests are slow.
 //!
-//! The usual latency is learned only while all background jobs rest. It is the sixth lowest of the
-//! last eight 99th percentiles, so two outliers do not matter, and it rises by at most 5 % at a
-//! time. A request is slow if it takes more than 1.5 times the usual latency. So if background work
-//! raises the 99th percentile by less than half, at most one request in a hundred is slow. That
-//! many are allowed. The limit is never below the time that the network alone may take.
+//! The baseline is measured only while all background jobs pause. It is the sixth lowest of the last eight
+//! 99th percentiles, so two outliers do not matter, and it rises by at most 5 % at a time. A request is slow
+//! if it exceeds 1.5 times the baseline. One request in a hundred may be slow, so background work may raise
+//! the 99th percentile by up to half. The threshold is never below the network latency.
 //!
-//! Not decided here: how background work is limited when too many requests are slow.
+//! The parent module throttles background work when too many requests are slow.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,15 +15,15 @@ const BUCKET_FIRST_US: u64 = 64;
 const BUCKETS_PER_OCTAVE: usize = 8;
 /// A request that takes fewer microseconds than this never counts as slow.
 const SLOW_THRESHOLD_MIN_US: u64 = 500;
-/// While the usual latency is unknown, a request is slow above this many microseconds plus network time.
+/// Without a baseline, a request is slow above this many microseconds plus the network time.
 const SLOW_THRESHOLD_INITIAL_US: u64 = 25_000;
 /// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
 /// several time windows are pooled until there are this many.
 const BASELINE_REQUESTS_MIN: u32 = 12;
-/// Number of latency measurements kept. The `BASELINE_RANK`th lowest of them is the usual latency.
+/// Number of latency measurements kept. The `BASELINE_RANK`th lowest of them is the baseline latency.
 const BASELINE_SAMPLES: usize = 8;
 const BASELINE_RANK: usize = 6;
-/// The usual latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.
+/// The baseline latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.
 const BASELINE_RISE_DIVISOR: u64 = 20;
 /// Counts of recent requests decay over about this many measurement windows.
 const DECAY_WINDOWS: u64 = 64;
@@ -89,8 +88,8 @@ pub(super) struct RequestLatency {
     /// The latest measurements: 99th percentiles in microseconds, the newest last.
     percentiles: VecDeque<u64>,
     baseline_us: Option<u64>,
-    /// Exponentially decaying counts of all recent requests (`recent_total`) and of the slow ones (`recent_slow`),
-    /// both multiplied by [`DECAY_WINDOWS`].
+    /// Exponentially decaying counts of all recent requests (`recent_total`) and of the slow ones
+    /// (`recent_slow`), both multiplied by [`DECAY_WINDOWS`].
     recent_total: u64,
     recent_slow: u64,
     /// True if too many requests of the last window were slow.
@@ -116,7 +115,7 @@ impl RequestLatency {
     }
 
     /// Ends a measurement window, and returns true if it had requests. `paused` is true if all
-    /// background jobs paused during it; only then is the usual latency updated. `network_time` is the
+    /// background jobs paused during it; only then is the baseline latency updated. `network_time` is the
     /// longest time that a request may spend on the network.
     pub(super) fn close_window(&mut self, paused: bool, network_time: Duration) -> bool {
         let network_us = u64::try_from(network_time.as_micros()).unwrap_or(u64::MAX);
@@ -169,7 +168,7 @@ impl RequestLatency {
     /// Returns the latency above which a request counts as slow, in microseconds.
     fn slow_threshold_us(&self, network_us: u64) -> u64 {
         let unknown = SLOW_THRESHOLD_INITIAL_US.saturating_add(network_us);
-        // The usual latency may stem from requests to nearby nodes only, so allow at least the
+        // The baseline latency may stem from requests to nearby nodes only, so allow at least the
         // network time to the farthest node.
         self.baseline_us.map_or(unknown, |baseline| {
             SLOW_THRESHOLD_MIN_US.max(baseline.max(network_us).saturating_mul(3) / 2)
@@ -206,8 +205,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Simulates `run_windows` measurement windows of 100 requests each; `slow` of them take 50 ms, the
-    /// others 4 ms.
+    /// Simulates `windows` measurement windows of 100 requests each; `slow` of them take 50 ms, others 4 ms.
     fn run_windows(latency: &mut RequestLatency, windows: u32, slow: u32, paused: bool) {
         for _ in 0..windows {
             for request in 0..100 {
@@ -236,7 +234,7 @@ mod tests {
         run_windows(&mut latency, 10, 0, true);
         let limit = latency.slow_threshold_us(0);
         assert!((5_300..6_700).contains(&limit), "{limit}");
-        // Latencies observed while background jobs work never change the usual latency.
+        // Latencies observed while background jobs work never change the baseline latency.
         run_windows(&mut latency, 1_000, 50, false);
         assert_eq!(latency.slow_threshold_us(0), limit);
     }

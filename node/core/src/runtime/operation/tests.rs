@@ -1,4 +1,4 @@
-//! How operations are woken, answered and ended.
+//! Tests of operation timeouts, input routing and cancellation.
 
 use super::*;
 use crate::{

@@ -1,4 +1,4 @@
-//! Which replies a `Gather` counts, and when it asks again.
+//! Tests which replies a `Gather` counts, and when it resends requests.
 
 use super::*;
 use crate::{

@@ -91,7 +91,7 @@ impl ExplainOp {
                 Ok(record) => return describe_copy(cx, node, CopyState::Present, Some(&record)),
                 Err(_) => CopyState::Unreadable,
             },
-            // `Known` is never the answer, because the request names no record.
+            // `NotModified` cannot occur, because the request has no `cached_hash`.
             Some(ReplicaState::NotModified | ReplicaState::Unreadable) => CopyState::Unreadable,
         };
         describe_copy(cx, node, state, None)
@@ -186,7 +186,7 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
     let Some(set) = version_set else {
         return Vec::new();
     };
-    // The dot of a computed version names no write, so only its value tells an operator something.
+    // Show the value of a computed version, such as a counter's, because its dot identifies no write.
     let with_value = set.rules().computes_version();
     set.siblings()
         .map(|(dot, sibling)| to_full_version(set, dot, sibling, with_value))

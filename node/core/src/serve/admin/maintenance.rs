@@ -1,6 +1,6 @@
 //! Starts the maintenance requests of operators.
 //!
-//! Most requests are a [`poll_nodes`] of every member. The reply names the nodes that did not answer.
+//! Most requests poll every member with [`poll_nodes`]. The reply lists the nodes that did not respond.
 
 mod activity;
 mod hints;
@@ -36,14 +36,14 @@ use crate::{
     serve::{admin::status, validate::invalid},
 };
 
-/// Starts the operation that answers a maintenance request.
+/// Starts the operation that serves a maintenance request.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
     origin: Origin,
     request: WithTimeout<MaintenanceRequest>,
 ) -> Result<(), ErrorBody> {
     let deadline = cx.cluster.deadline(request.timeout_ms);
-    // A node answers most requests from memory, so they get a shorter time.
+    // Most maintenance requests are served from memory, so they get a shorter deadline.
     let short_deadline = cx.now.mono + cx.limits.status_wait;
     let ring = cx.cluster.ring.members().iter().map(|member| member.id);
     match request.action {
@@ -186,7 +186,7 @@ fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
     Ok(node)
 }
 
-/// Makes a call to one node. The request fails if that node does not answer, or `report` returns `None`.
+/// Makes a call to one node. The request fails if that node does not respond, or `report` returns `None`.
 fn call_node<C: Call + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,

@@ -1,4 +1,4 @@
-//! Asks all members for their status, for `cluster status`. The node asks itself like any other.
+//! Polls all members, including this node, for `quorate cluster status`.
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Starts the survey.
+/// Starts polling the members for their status.
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     let mut members = admitted_members(cx.cluster);
     let former = recently_departed(cx.cluster).map(|member| member.id);
@@ -97,7 +97,7 @@ fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
     Response::Status(reply)
 }
 
-/// Returns the nodes that the last ring change took out of the ring. Earlier ones are pending members.
+/// Returns the nodes removed by the last ring change. Nodes that left earlier are in `pending_members`.
 pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Member> {
     let old = cluster.config.old_ring.iter().flat_map(Ring::members);
     old.filter(|member| !is_ring_member(&cluster.config, member.id))
@@ -149,7 +149,7 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
         .collect()
 }
 
-/// The members that can be asked: all but the barred ones.
+/// Returns all members that may be contacted, which excludes unadmitted nodes.
 pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
     members

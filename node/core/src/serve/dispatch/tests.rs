@@ -83,8 +83,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
     );
 }
 
-/// Counts the node's `Stale` refusals, which tell a sender that it has missed a ring change or a
-/// tombstone collection.
+/// Counts the node's `StaleEpoch` rejections, sent to peers that missed a ring change or a tombstone GC.
 fn stale_epoch_count(fixture: &mut Fixture) -> usize {
     let stale = fixture.take_sent(|message| match message {
         Message::Ring {
@@ -130,7 +129,7 @@ fn request_without_required_role_is_denied() {
     }
     let get = GetRequest::default();
     let get = fixture.request_as(Role::Read, Request::Get(get));
-    assert_eq!(fixture.error_code(get), "invalid_argument", "it may ask");
+    assert_eq!(fixture.error_code(get), "invalid_argument", "access is allowed");
 }
 
 #[test]
@@ -142,7 +141,7 @@ fn late_write_reads_replicas_before_applying() {
     assert_eq!(fetch_count(&mut fixture), 0);
     assert_eq!(fixture.take_replicates().len(), 2);
     fixture.put(&key, |write| write.issued_ms = now - 1_000);
-    assert_eq!(fetch_count(&mut fixture), 1, "this node is the other one");
+    assert_eq!(fetch_count(&mut fixture), 1, "the second read is local");
     assert!(
         fixture.take_replicates().is_empty(),
         "no version is created yet"

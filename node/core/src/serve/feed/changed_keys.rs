@@ -1,4 +1,4 @@
-//! The names that one round of a page reads, and how far that takes each log.
+//! Merges the changed keys that members report in one round of a feed request, and advances the cursor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,11 @@ use crate::{
     storage::{RecordKey, feed::LoggedChange, scan::ScanOrder},
 };
 
-/// What one member has sent in a round.
+/// One member's response in a round of a feed request.
 #[derive(Debug)]
 pub(super) struct MemberChanges {
     pub(super) log: LogPage,
-    /// The next of the member's records, during a snapshot.
+    /// The next page of the member's records, during the initial snapshot.
     listing: RangePage,
 }
 
@@ -33,22 +33,22 @@ impl MemberChanges {
     }
 }
 
-/// A listed record counts like an entry of the log.
+/// Converts a row of the initial snapshot to a log entry, so that both are handled alike.
 fn row_as_log_entry(row: &Row) -> Option<LoggedChange> {
     Some(LoggedChange(RecordKey::parse(&row.key)?, row.digest?))
 }
 
-/// A record to read.
+/// A changed record that must be read for the feed.
 #[derive(Debug)]
 pub(super) struct ChangedKey {
     pub(super) key: RecordKey,
-    /// The nodes that have named it. The read must include their states.
+    /// The nodes that reported the change. The read must include their copies.
     pub(super) notifiers: Nodes,
-    /// True once the page has the result.
+    /// True once the read's result has been accepted for the page.
     pub(super) is_read: bool,
 }
 
-/// The names in the answers of one round, each once.
+/// The distinct changed keys that the members reported in one round.
 #[derive(Debug, Default)]
 pub(super) struct ChangedKeys {
     /// In the order in which they are read.
@@ -57,8 +57,8 @@ pub(super) struct ChangedKeys {
 }
 
 impl ChangedKeys {
-    /// Takes the entries of all logs and the listed records in turn, so that a short page advances each of
-    /// them. The listings advance together: only what lies before the nearest stop is read.
+    /// Interleaves the entries of all logs and the snapshot rows, so that even a short page advances each
+    /// source. Snapshot rows are used only up to the lowest key at which any member's scan stopped.
     pub(super) fn from_responses(
         members: &Gather<ReadRange, MemberChanges>,
         delivered: &BTreeSet<u64>,
@@ -104,7 +104,7 @@ impl ChangedKeys {
         notifiers.extend((!notifiers.contains(&node)).then_some(node));
     }
 
-    /// Moves a log up to its first name that the consumer has not got. True if the log is at its head.
+    /// Advances a log's cursor to the first undelivered change. Returns true if it reaches the log's head.
     pub(super) fn advance_log_position(
         &self,
         log: &mut LogCursor,

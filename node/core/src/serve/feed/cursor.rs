@@ -1,4 +1,4 @@
-//! Where a consumer is in the log of each member, and when it must begin again.
+//! A feed consumer's position in each member's log, and the conditions under which it must resync.
 
 use std::collections::BTreeSet;
 
@@ -19,16 +19,16 @@ use crate::{
 #[cfg(test)]
 mod tests;
 
-/// A cursor has the digests of this many last changes. So a consumer that sends no digests itself does not
-/// get a lone write once for each replica.
+/// A cursor holds the digests of this many recent changes. So even a consumer that sends no digests receives
+/// an isolated write only once, rather than once per replica.
 const RECENT_DIGESTS_MAX: usize = 4;
 
-/// How far a consumer has come.
+/// The progress of a feed consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FeedStage {
     Snapshot,
     Behind,
-    /// The last page was current.
+    /// The consumer was up to date after the last page.
     Current,
 }
 
@@ -38,35 +38,35 @@ pub(super) struct LogCursor {
     pub(super) node: NodeId,
     /// The [hash](directory_hash) of the data directory to which the position belongs, once that is known.
     pub(super) directory: Option<u64>,
-    /// The last position that is passed. `None` if the snapshot needs a head of this log, and has none.
+    /// The last position consumed. `None` until the log's head at the start of the snapshot is known.
     pub(super) after: Option<LogPosition>,
-    /// The store key at which the listing of the node's records goes on, unless that is complete.
+    /// The store key at which the snapshot of this node's records resumes; `None` once it is complete.
     #[serde(rename = "listing")]
     pub(super) snapshot_key: Option<Bytes>,
-    /// True if the log was read to its head in the cursor's epoch, with a complete listing.
+    /// True if the node's snapshot is complete and its log was read to the head in the cursor's epoch.
     #[serde(rename = "is_drained")]
     pub(super) is_caught_up: bool,
 }
 
-/// All that the cluster needs to know of a consumer. A position belongs to a data directory and not to a
-/// partition, so the cursor does not grow with the ring.
+/// The complete state of a feed consumer. Positions are per data directory rather than per partition, so the
+/// cursor does not grow with the number of partitions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FeedCursor {
     pub(super) interest: WatchScope,
-    /// The incarnation of the cluster that has made the cursor.
+    /// The random number that identifies the cluster that issued the cursor.
     incarnation: u64,
-    /// The last forced change up to the cursor's epoch.
+    /// The epoch of the last forced ring change at or before the cursor's epoch.
     #[serde(rename = "forced_in")]
     last_forced_epoch: RingEpoch,
-    /// How often the bucket's feed had been turned on after its creation.
+    /// The bucket's count of feed restarts when the cursor was created. A mismatch forces a resync.
     #[serde(rename = "starts")]
     feed_starts: u32,
-    /// True if joining nodes may have received records before the feed was on. Their logs lack those.
+    /// True if joining nodes may have unlogged records, which they received before the feed was enabled.
     has_unlogged_copies: bool,
-    /// The site whose logs the cursor follows. `None` for a strong bucket: it follows each site that has it.
+    /// The site whose logs the cursor follows. `None` for a strong bucket, which uses all of its sites.
     site: Option<String>,
     epoch: RingEpoch,
-    /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
+    /// The number of retired data directories that forces a resync, because a write or delete may be missed.
     #[serde(rename = "retired_max")]
     retired_dirs_max: u64,
     pub(super) stage: FeedStage,
@@ -74,12 +74,12 @@ pub(super) struct FeedCursor {
     pub(super) digests: Vec<u64>,
 }
 
-/// Returns a short name for a data directory.
+/// Returns a compact identifier of a data directory, for use in cursors.
 pub(crate) fn directory_hash(uuid: NodeUuid) -> u64 {
     xxh3_64(&uuid.get().to_le_bytes())
 }
 
-/// Returns the error that tells a consumer to begin again.
+/// Returns the error that makes a consumer discard its cursor and restart the feed.
 pub(super) fn resync_error(why: &str) -> ErrorBody {
     let message =
         format!("changes may be missing, because {why}. Discard the cursor and restart the feed");
@@ -137,7 +137,7 @@ impl FeedCursor {
         Ok(cursor)
     }
 
-    /// False if no node has made this cursor. Anyone can compute the checksum.
+    /// Checks the cursor's structure and size. Its checksum does not prevent forgery by a client.
     fn is_well_formed(&self) -> bool {
         let mut nodes = BTreeSet::new();
         let fits = |log: &LogCursor| {
@@ -154,7 +154,7 @@ impl FeedCursor {
                 .all(|log| fits(log) && nodes.insert(log.node))
     }
 
-    /// Returns a cursor that takes the head of every log, and lists each node's records unless `from_now`.
+    /// Creates a cursor that starts at the head of every log, with an initial snapshot unless `from_now`.
     fn new(cluster: &Cluster, bucket: &Bucket, interest: WatchScope, from_now: bool) -> Self {
         let mut cursor = Self {
             interest,
@@ -182,8 +182,8 @@ impl FeedCursor {
         cursor
     }
 
-    /// Ends the first round. A log without a head is read from its beginning, if that covers all of the
-    /// node's records. Listing it later would miss a key that has moved there, and was deleted and collected.
+    /// Ends the first round. An unresponsive node's log is read from its start, if it covers all the node's
+    /// records. A later snapshot would miss a key that moved to that node and was then deleted and purged.
     pub(super) fn end_first_round(&mut self) {
         let is_covered = self.feed_starts == 0 || self.stage != FeedStage::Snapshot;
         for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
@@ -192,14 +192,14 @@ impl FeedCursor {
         }
     }
 
-    /// Brings the cursor to this node's epoch. Fails if it can no longer be followed.
+    /// Updates the cursor to this node's configuration epoch. Fails if the consumer must resync or retry.
     pub(super) fn update_to_epoch(
         &mut self,
         cluster: &Cluster,
         bucket: &Bucket,
     ) -> Result<(), ErrorBody> {
         let config = &cluster.config;
-        // These two come first: the epoch of such a cursor may never arrive here.
+        // Do these two checks first: this node may never reach such a cursor's epoch, so retries are futile.
         if self.incarnation != cluster.catalogue.incarnation() {
             return Err(resync_error("the cursor belongs to another cluster"));
         }
@@ -248,7 +248,7 @@ impl FeedCursor {
                 "too many nodes have left or lost their disks since the cursor was last up to date",
             ));
         }
-        // Also in the same epoch: a forged cursor that lacks a member's log would never become current.
+        // Needed even if the epoch is unchanged: a forged cursor that lacks a log would never catch up.
         self.follow_members(cluster);
         Ok(())
     }
@@ -271,7 +271,7 @@ impl FeedCursor {
         )
     }
 
-    /// Follows the directory of each member that reads ask. A new one is read from its beginning.
+    /// Updates the followed logs to the members' current data directories. A new log is read from its start.
     fn follow_members(&mut self, cluster: &Cluster) {
         let before = std::mem::take(&mut self.logs);
         let epoch = cluster.config.epoch;
@@ -297,7 +297,7 @@ impl FeedCursor {
         }
     }
 
-    /// Forgives the retired directories, if all that they held is in the logs that are passed.
+    /// Resets the limit on retired data directories, once the consumed logs cover all their changes.
     pub(super) fn clear_retired_if_covered(&mut self, cluster: &Cluster, bucket: &Bucket) {
         let config = &cluster.config;
         let is_stable = config.phase == Phase::Stable
@@ -307,7 +307,7 @@ impl FeedCursor {
         }
     }
 
-    /// Returns the bytes for the consumer.
+    /// Encodes the cursor for the consumer, including the most recent `digests`.
     pub(super) fn encode(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
         self.digests.extend(digests);
         self.digests
@@ -317,7 +317,8 @@ impl FeedCursor {
     }
 }
 
-/// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
+/// Returns the retired directory count that forces a resync. A majority read's result is on at least half of
+/// the owners, so losing that many unread logs could hide it.
 fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
     cluster

@@ -1,8 +1,8 @@
 //! This node's change logs, as a derived table: one log for each bucket with a feed.
 //!
-//! Each write of a record takes the next position, and has an entry there if it changes a record with a feed.
-//! Readers stay between a log's *floor* (its low watermark) and the *head* (the high watermark). A log never
-//! refuses a write. It is trimmed by age and by size, and its floor rises in the batch that trims.
+//! Each record write gets the next position, and is logged there if it changes a record of such a bucket.
+//! Readers stay between a log's *floor* (low watermark) and its *head* (high watermark). A log never rejects
+//! a write. It is trimmed by age and by size, and its floor is raised in the same batch.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,7 +28,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// The pause between two checks of the age and size of the logs.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known of one log without reading it.
+/// In-memory statistics of one feed log.
 #[derive(Clone, Copy, Debug, Default)]
 struct LogStats {
     bytes: usize,
@@ -63,28 +63,28 @@ enum LogWork {
     },
 }
 
-/// The logs of this data directory.
+/// This node's feed logs.
 #[derive(Debug)]
 pub(crate) struct FeedLogs {
     /// For each bucket with a feed: how long entries are kept, in milliseconds.
     retention_ms: BTreeMap<BucketId, u64>,
-    /// The last write that has finished.
+    /// The position of the last completed write.
     head: LogPosition,
-    /// The last write that was staged.
+    /// The position of the last write submitted to the store.
     last_staged: LogPosition,
-    /// The last write that was staged before some feed was turned on.
+    /// The position of the last write submitted before a feed was enabled, which may lack a log entry.
     last_unlogged: LogPosition,
     stats: BTreeMap<BucketId, LogStats>,
     floors: TrimPositions,
-    /// For each log, up to where this process has deleted its entries.
+    /// For each log, the position up to which this process has deleted entries.
     trimmed_up_to: TrimPositions,
     has_unstored_floors: bool,
-    /// From which store key on the entries of earlier processes are yet to be counted.
+    /// The store key at which the startup count of existing entries resumes; `None` once it is complete.
     count_from: Option<Bytes>,
     work: Option<LogWork>,
 }
 
-/// Returns the feeds that this node logs. A site that a bucket has left deletes its log, which names keys.
+/// Returns the retention of each feed in this site. Other buckets' logs are deleted, as they contain keys.
 fn local_feed_retentions(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
     let mut feeds = cluster.catalogue.feed_retentions();
     feeds.retain(|bucket, _| cluster.is_in_this_site(*bucket));
@@ -127,7 +127,7 @@ impl DerivedTable for FeedLogs {
     }
 
     fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {
-        // A consumer would pass the position of a later entry, and miss that change.
+        // If the head ran ahead of the writes, a consumer would skip a later entry and miss its change.
         assert!(self.head < self.last_staged, "only a staged write finishes");
         self.head.1 += 1;
     }
@@ -185,7 +185,8 @@ impl DerivedTable for FeedLogs {
                 let extent = self.stats.entry(bucket).or_default();
                 extent.bytes = extent.bytes.saturating_sub(bytes);
                 self.trimmed_up_to.insert(bucket, last);
-                // A log that loses a few entries all the time must not cost a sync for each.
+                // Pause after a small trim, so that a steady trickle of old entries does not cost a sync
+                // each.
                 if bytes < PAGE_BYTES / 2 {
                     pause
                 } else {
@@ -197,14 +198,14 @@ impl DerivedTable for FeedLogs {
                 self.has_unstored_floors = true;
                 MaintenanceStep::Wait(BACKOFF)
             }
-            // The store replaces a damaged file by itself.
+            // The scan failed. Retry later, since the store replaces a corrupt file automatically.
             (Trigger::Scanned { .. }, _) => MaintenanceStep::Wait(BACKOFF),
         }
     }
 }
 
 impl FeedLogs {
-    /// `floors` are those on disk, if this node has ever trimmed a log.
+    /// Creates the logs at startup. `floors` holds the stored trim positions, if a log was ever trimmed.
     pub(crate) fn new(cluster: &Cluster, starts: u64, floors: Option<&Bytes>) -> Self {
         let floors = floors.map_or_else(
             || Some(TrimPositions::new()),
@@ -244,12 +245,12 @@ impl FeedLogs {
                 .is_some_and(|extent| after < extent.newest)
     }
 
-    /// True if a log has all its entries after this position.
+    /// True if no entry after this position has been trimmed or lost.
     pub(crate) fn is_complete_after(&self, bucket: BucketId, after: LogPosition) -> bool {
         self.floors.get(&bucket).is_none_or(|floor| *floor <= after) && after <= self.head
     }
 
-    /// Voids all positions below the head.
+    /// Raises every log's floor to the head, so that consumers at earlier positions must resync.
     fn invalidate_positions(&mut self) {
         self.floors
             .extend(self.retention_ms.keys().map(|bucket| (*bucket, self.head)));
@@ -263,7 +264,7 @@ impl FeedLogs {
         (extents.map(|extent| extent.bytes).sum(), oldest_ms)
     }
 
-    /// Counts the entries of earlier processes, or reads a log that is too old or too large.
+    /// Returns the next step: counting the entries found at startup, or scanning a log that needs trimming.
     fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
         if self.has_unstored_floors {
             return self.write_with_floors(Vec::new());
@@ -279,7 +280,7 @@ impl FeedLogs {
             .clone()
             .max_by_key(|(_, extent)| extent.bytes)
             .filter(|_| self.excess_bytes(cx) > 0);
-        // A busy log always has an old entry. So the one that is overdue for longest comes first.
+        // Trim the most overdue log first. A busy log always has an expired entry, and could starve others.
         let old = extents
             .filter(|(bucket, extent)| {
                 extent
@@ -326,14 +327,14 @@ impl FeedLogs {
         )
     }
 
-    /// Stores the floors together with `writes`.
+    /// Returns a step that stores the trim positions in one batch with `writes`.
     fn write_with_floors(&mut self, mut writes: Vec<Write>) -> MaintenanceStep {
         self.has_unstored_floors = false;
         writes.push(feed::store_trim_positions(&self.floors));
         MaintenanceStep::Write(writes)
     }
 
-    /// Adds a page's entries of earlier processes to the extents of their logs.
+    /// Adds the scanned entries from before this process started to the statistics of their logs.
     fn count_existing_entries(&mut self, page: &[(Bytes, Bytes)], more: bool) -> MaintenanceStep {
         for (key, value) in page {
             if let Some(entry) = LogEntry::parse(key, value)
@@ -350,8 +351,8 @@ impl FeedLogs {
         MaintenanceStep::Wait(TRIM_INTERVAL / 100)
     }
 
-    /// Deletes the first entries of a log, as far as they are too old or too many. `ends_at` is the log's
-    /// newest entry when the scan began, if the page reaches it. Returns `None` if all entries stay.
+    /// Deletes a log's oldest entries that exceed the retention or the size limit. `ends_at` is the log's
+    /// newest entry when the scan began, if the page reaches it. Returns `None` if nothing is deleted.
     fn trim(
         &mut self,
         cx: &Cx<'_>,

@@ -1,4 +1,4 @@
-//! Reads the entries of this node's log that follow a consumer's position, for the server of pages.
+//! Reads the entries of this node's feed log that follow a consumer's position, for the range server.
 
 use bytes::Bytes;
 
@@ -59,7 +59,7 @@ pub(crate) fn add_entries(
     pairs: &[(Bytes, Bytes)],
     more: bool,
 ) -> Result<(), PageRejection> {
-    // A trim may have overtaken the scan.
+    // The log may have been trimmed while the scan ran.
     check_not_trimmed(logs, request)?;
     for (key, value) in pairs {
         let entry = LogEntry::parse(key, value).ok_or(PageRejection::LogTrimmed)?;

@@ -1,10 +1,10 @@
 //! The coordinator of one page of a feed.
 //!
-//! A *round* asks every member for its next names, reads them, and moves the cursor past those that it has
-//! read. If a read fails, only the logs that name it stay behind. A round that finds nothing for the consumer
-//! is followed by another, at once or when a member notifies the operation.
+//! Each *round* requests the next changed keys from every member, reads those keys, and advances the cursor
+//! past them. A failed read holds back only the logs that contain its key. A round that finds no changes is
+//! followed by another, either immediately or when a member sends a notification.
 //!
-//! A page that is stalled and has nothing for the consumer fails, so that the consumer asks another node.
+//! A stalled request with no changes to return fails, so that the consumer tries another node.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -39,13 +39,13 @@ use crate::{
     storage::scan::StoreRange,
 };
 
-/// The most reads that one page runs at once.
+/// The maximum number of concurrent reads for one page.
 const READS_MAX: usize = 32;
-/// A page starts no more reads at [`PAGE_BYTES`], and drops the results of running ones at this size.
+/// The hard limit on a page, above which read results are dropped. New reads already stop at [`PAGE_BYTES`].
 const PAGE_BYTES_MAX: usize = 4 * PAGE_BYTES;
-/// How long a round waits for the logs, and then for how long it starts reads.
+/// The time limit for each phase of a round: fetching the logs, and starting the reads.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a round that could not move the cursor to the heads.
+/// The pause after a round that could not advance the cursor to the end of the logs.
 const STALL_BACKOFF: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ enum FeedPhase {
     Queued(Instant),
     /// The round waits for the logs, until this instant.
     FetchingLogs(Instant),
-    /// The round has started this many reads, of which some are open, and starts more until this instant.
+    /// The round is reading the changed keys, and starts no more reads after `until`.
     ReadingKeys {
         started: usize,
         in_flight: usize,
@@ -72,34 +72,34 @@ pub(crate) struct FeedOp {
     request: FeedRequest,
     bucket: Bucket,
     cursor: FeedCursor,
-    /// True until a new consumer has the heads of the logs.
+    /// True until a new consumer's starting position in the logs has been fetched.
     is_first_round: bool,
-    /// The digests of the states that the consumer has, or gets with this page.
+    /// The digests of the record states already delivered or in this page, used to suppress duplicates.
     delivered: BTreeSet<u64>,
-    /// The distinct majorities of the partitions that the consumer follows.
+    /// The distinct majority quorums of the partitions that the consumer follows.
     quorums: Arc<BTreeSet<Quorum>>,
     round_began: Instant,
     phase: FeedPhase,
     members: Gather<ReadRange, MemberChanges>,
     changed: ChangedKeys,
-    /// The number of this round's first read. Answers to earlier ones are ignored.
+    /// The sequence number of this round's first read. Responses to earlier reads are ignored.
     first_read_number: usize,
     is_notified: bool,
     page: FeedReply,
     page_bytes: usize,
-    /// The end of the waiting for changes.
+    /// When the request stops waiting for changes.
     wait_until: Instant,
     deadline: Instant,
 }
 
-/// Returns when a request stops waiting. That leaves it time for a last read.
+/// Returns when a long poll stops waiting, reserving a quarter of its timeout for a final read.
 pub(super) fn wait_deadline(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> Instant {
     let wait = Duration::from_millis(wait_ms.into());
     cx.now.mono + wait.min(deadline.since(cx.now.mono) / 4 * 3)
 }
 
-/// Takes one of the permits that limit how many waiters read at once. Without one, the operation is queued
-/// for a [`Notice::ReadPermit`], and the error is the last instant at which that leaves it time to read.
+/// Acquires one of the permits that limit concurrent reads by long polls. If none is free, queues the
+/// operation for a [`Notice::ReadPermit`], and returns the deadline for that wait as the error.
 pub(super) fn acquire_permit(
     cx: &mut Cx<'_>,
     handle: OpHandle,
@@ -115,7 +115,7 @@ pub(super) fn acquire_permit(
     Err(now + deadline.since(now) / 2)
 }
 
-/// Reports an operation that has got no permit in time, and returns its error.
+/// Records that an operation timed out waiting for a read permit, and returns the error for the client.
 pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
     cx.out.event(Event::Rejected { limit });
@@ -176,7 +176,7 @@ impl FeedOp {
         Ok(op)
     }
 
-    /// Brings the cursor to the present configuration, and begins a round.
+    /// Updates the cursor to the current configuration, and begins a round.
     fn update_cursor_and_begin(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.bucket = find_bucket_with_feed(cx, &self.request.bucket)?;
         if self.is_first_round {
@@ -214,8 +214,8 @@ impl FeedOp {
         PHASE_TIMEOUT.min(self.deadline.since(cx.now.mono) / 3)
     }
 
-    /// Returns how long the slowest member that is still to answer may take. A round that waited less would
-    /// never follow the log of a distant member.
+    /// Returns the longest RPC timeout among the members that have not responded. With a shorter timeout, the
+    /// log of a distant member would never be read.
     fn rpc_timeout(&self, cx: &Cx<'_>) -> Duration {
         self.awaited_members(cx)
             .map(|node| cx.rpc_timeout(node))
@@ -224,13 +224,13 @@ impl FeedOp {
             .max(cx.limits.replica_timeout_min)
     }
 
-    /// Returns the members within reach that have not answered in this round.
+    /// Returns the reachable members that have not responded in this round.
     fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         let members = self.cursor.logs.iter().map(|log| log.node);
         members.filter(|node| !self.members.has_responded(*node) && cx.cluster.reaches(*node))
     }
 
-    /// Asks those members for the next entries of their logs, and the next records of their listings.
+    /// Requests the next log entries and snapshot rows from the reachable members that have not responded.
     fn request_changed_keys(&mut self, cx: &mut Cx<'_>) {
         let interest = self.cursor.interest;
         let watches = cx.now.mono < self.wait_until;
@@ -278,21 +278,21 @@ impl FeedOp {
                 );
                 self.fail(cx, resync_error(&why))
             }
-            // A member that refuses for another reason counts as silent, and is asked again.
+            // Any other rejection is treated as no response, so the request is resent.
             Some((_, Err(_))) | None => self.wait(),
         }
     }
 
     fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, response: MemberChanges) -> Flow {
         let FeedPhase::FetchingLogs(until) = self.phase else {
-            // A log that was too late for this round may have changes for the next.
+            // The response is too late for this round, but any entries in it should trigger another round.
             return if response.log.entries.is_empty() {
                 self.wait()
             } else {
                 self.on_change_notified(cx)
             };
         };
-        // A position means nothing in the log of another data directory.
+        // Ignore the response if the member's data directory has changed: positions are per directory.
         let is_same = |log: &&LogCursor| {
             log.directory
                 .is_none_or(|known| known == response.log.directory)
@@ -309,7 +309,7 @@ impl FeedOp {
         if self.awaited_members(cx).next().is_none() {
             return self.begin_reads(cx);
         }
-        // A log that misses the first round may cost a resync later, so that round waits longer.
+        // Shorten the wait after a majority, except in the first round, where a missing log risks a resync.
         if !self.is_first_round && self.has_majority() {
             let now = cx.now.mono;
             self.phase = FeedPhase::FetchingLogs(
@@ -332,7 +332,7 @@ impl FeedOp {
         self.read_changed_keys(cx)
     }
 
-    /// Starts reads while the page has room. Ends the round when none is open.
+    /// Starts reads until the page is full. Ends the round when no read is in flight.
     fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> Flow {
         let FeedPhase::ReadingKeys {
             started,
@@ -386,7 +386,7 @@ impl FeedOp {
                 context: got.context.unwrap_or_default(),
                 version: got.version,
             };
-            // The first name is always taken, so that each page makes progress.
+            // The first key is exempt from the page size limit, so that each page makes progress.
             changed.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
                 && cx.reserve_memory(&mut self.origin, change.bytes()).is_ok();
             if changed.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
@@ -398,7 +398,7 @@ impl FeedOp {
         self.read_changed_keys(cx)
     }
 
-    /// Moves the cursor. Then answers, or goes on until there is something to tell.
+    /// Advances the cursor. Then either responds, or continues until there is something to return.
     fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
         let mut at_head = BTreeSet::new();
         let mut has_moved = false;
@@ -430,7 +430,7 @@ impl FeedOp {
         self.page.current = self.is_majority(|node| at_head.contains(&node));
         self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_caught_up);
         self.page.unresponsive = self.unresponsive_members(cx);
-        // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
+        // Without a majority, the cursor can advance indefinitely while the feed never becomes current.
         let has_progressed = has_moved && self.has_majority();
         self.page.stalled = !self.page.current && !has_progressed;
         if self.page.current {
@@ -442,7 +442,7 @@ impl FeedOp {
         let has_caught_up =
             self.page.snapshot_ends || self.page.current && before != FeedStage::Current;
         let are_all_at_head = at_head.len() == self.members.responses().count();
-        // The delete of a collected key has no digest, so each page repeats it while its log cannot move.
+        // A purged key's delete has no digest for deduplication, so it repeats while its log is stuck.
         let is_stuck = !has_moved && !are_all_at_head && self.page.digests.is_empty();
         if is_stuck && !has_caught_up && !self.page.changes.is_empty() {
             self.wait_until = now;
@@ -540,7 +540,7 @@ impl FeedOp {
         self.wait()
     }
 
-    /// A page ends in the epoch in which it began. So the round begins again, without what it has read.
+    /// Discards the partial page and restarts the round, because a page must be read within one epoch.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
         for digest in std::mem::take(&mut self.page).digests {
             self.delivered.remove(&digest);

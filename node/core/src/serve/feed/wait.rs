@@ -1,17 +1,17 @@
 //! Waits until a key, or a page of items, differs from what the caller has seen.
 //!
-//! Watch, then read: the owners are asked to notify the waiter of their next change. Once a majority has
-//! confirmed that, the read cannot miss an acknowledged write without a notification. The waiter begins again
-//! at each notification, when its bucket or the ring changes, and when a value expires.
+//! The operation (a *waiter*) first registers a watch on the key's owners, and then reads. Once a majority
+//! has confirmed the watch, any acknowledged write that the read misses causes a notification. The waiter
+//! repeats both steps after a notification, a change of its bucket or the ring, or the expiry of a value.
 //!
-//! A long wait renews its watchers every few seconds, which needs no read. An owner that has lost the
-//! watcher, or whose notification was lost, answers the renewal with a notification.
+//! A long wait renews its watches every few seconds, without a read. An owner that has lost the watch, or
+//! whose notification was lost, responds to the renewal with a notification.
 //!
-//! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
-//! with "unchanged", so that their callers ask another node.
+//! With a small R, reads also succeed on an isolated node. Waiters on such a node end with `unavailable`
+//! rather than "unchanged", so that their callers try another node.
 //!
-//! A page that has ended early, among deleted items, says nothing about the items behind them. The waiter
-//! reads on, and compares only a page that is full or reaches the end of its range.
+//! A page can end early in a run of deleted items. The waiter then continues reading, and compares only a
+//! page that is full or reaches the end of its range.
 
 use std::time::Duration;
 
@@ -48,10 +48,10 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The longest pause between two reads. A waiter for a page also watches items beyond it, so a busy
-/// collection may notify it all the time.
+/// The maximum backoff between two reads. A wait on a page of items also watches items beyond the page, so a
+/// busy collection may cause constant notifications.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
+/// The maximum wait of one request. The next request reads again, which catches any missed notification.
 const LONG_WAIT_MS_MAX: u32 = 60_000;
 /// Renewals fall on multiples of this time, so that those of many waiters share packets.
 const RENEWAL_ALIGNMENT: Duration = Duration::from_millis(500);
@@ -60,10 +60,10 @@ const RENEWAL_ALIGNMENT: Duration = Duration::from_millis(500);
 enum WaitPhase {
     /// The waiter waits for a permit, until this instant.
     Queued(Instant),
-    /// The waiter collects confirmations until this instant, and then reads anyway.
+    /// Waiting for the owners to confirm the watch. At this instant, the read starts regardless.
     Watching(Instant),
     Reading,
-    /// The waiter begins again at this instant.
+    /// Waiting for a notification. At this instant, the next round of watching and reading starts.
     Sleeping(Instant),
 }
 
@@ -71,7 +71,7 @@ enum WaitPhase {
 #[derive(Debug, PartialEq, Eq)]
 struct WatchedConfig {
     bucket: Option<Bucket>,
-    /// Rises with a rebuild too, which changes no owner.
+    /// Also rises on a node rebuild, which `owners` would not reveal.
     base_epoch: RingEpoch,
     phase: Phase,
     owners: Vec<NodeId>,
@@ -88,7 +88,7 @@ impl WatchedConfig {
     }
 }
 
-/// A client's request that waits on this node.
+/// A client's long poll on a key or a page of items.
 #[derive(Debug)]
 pub(crate) struct WaitOp {
     handle: OpHandle,
@@ -96,26 +96,26 @@ pub(crate) struct WaitOp {
     watched: WatchedRead,
     record_key: RecordKey,
     config: WatchedConfig,
-    /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
+    /// The causal context that the caller last saw. `None` if it is from another bucket or cluster.
     seen_context: Option<Context>,
-    /// The owners that were asked to watch. An answer confirms that.
+    /// The watch requests sent to the key's owners, and their confirmations.
     watches: Gather<WatchRequest>,
-    /// How often the waiter has begun.
+    /// The number of watch-and-read rounds so far.
     rounds: u8,
     is_notified: bool,
     /// The next round does not begin before this instant.
     next_round_at: Instant,
     phase: WaitPhase,
-    /// False for a conditional read, which needs only its R.
+    /// False for a conditional read that does not wait, and so needs only its read quorum.
     is_long_poll: bool,
     /// How many records this round's read of a page has examined.
     examined: u32,
-    /// After this instant, that read does not go on behind a short page.
+    /// After this instant, an incomplete page is returned rather than continued.
     soft_deadline: Instant,
-    /// When the watchers are renewed, if the waiter sleeps then.
+    /// When to renew the watches, if the operation is still sleeping.
     renew_at: Instant,
     wait_until: Instant,
-    /// The part of the request's timeout that is not for waiting.
+    /// The part of the request's timeout that is reserved for reading.
     read_timeout: Duration,
     /// The deadline of this round.
     deadline: Instant,
@@ -149,14 +149,14 @@ impl WaitOp {
                 == Err(BadContext::NotAuthentic)
         };
         let known = match unless {
-            // An error would stop the caller for good. It gets the present state, and a good context.
+            // Treat a foreign context as changed, so the caller gets a valid one instead of a fatal error.
             Some(sealed) if is_foreign(sealed) => None,
             Some(sealed) => Some(decode_context(cx, &record_key, sealed)?),
             None => Some(Context::default()),
         };
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let until = wait_deadline(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
-        // A long wait must not make its reads wait long for silent replicas.
+        // Exclude the waiting time, so that a long poll's reads do not wait long for unresponsive replicas.
         let waiting = Duration::from_millis(request.wait_ms.into());
         let read_timeout = deadline
             .since(cx.now.mono)
@@ -198,7 +198,7 @@ impl WaitOp {
         self.watches.restart();
         self.rounds = self.rounds.saturating_add(1);
         self.is_notified = false;
-        // The first notifications are those of one write, at each of its owners.
+        // Back off only after the first few rounds: a single write causes a notification from each owner.
         self.next_round_at =
             now + PAUSE_MAX.min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
         let owners = cx.reachable_by_latency(&cx.cluster.serving_owners(&self.record_key));
@@ -211,7 +211,7 @@ impl WaitOp {
         self.send_watch_requests(cx, owners, WatchRequest::Begin);
     }
 
-    /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
+    /// Renews the watches without a read, unless a change could go unnotified; then reads again or ends.
     fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         let now = cx.now.mono;
         if cx
@@ -226,7 +226,7 @@ impl WaitOp {
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
-        // No notification comes for a change in another site, or for a step of the clock towards an expiry.
+        // Poll instead if a remote site is read or a value may expire: neither causes a notification.
         let is_remote =
             matches!(&self.watched, WatchedRead::Key { get, .. } if get.sites.is_some());
         if !is_watched || is_remote || wake < self.wait_until {
@@ -237,7 +237,7 @@ impl WaitOp {
         self.wait()
     }
 
-    /// Asks the owners to watch, or to go on with it, and plans the next renewal.
+    /// Sends the owners a request to begin or renew the watch, and schedules the next renewal.
     fn send_watch_requests(
         &mut self,
         cx: &mut Cx<'_>,
@@ -262,7 +262,7 @@ impl WaitOp {
         self.watches.call_all(cx, owners, &request(interest));
     }
 
-    /// Returns what the names of all watched records begin with; `None` for a whole collection.
+    /// Returns the common key prefix of the watched records; `None` for a whole collection.
     fn watched_prefix(&self) -> Option<NamePrefix> {
         let name = &self.record_key.key[..];
         let WatchedRead::Items { query, .. } = &self.watched else {
@@ -303,7 +303,7 @@ impl WaitOp {
         self.spawn_read(cx, None)
     }
 
-    /// Starts the read, or the rest of it after a `short` page.
+    /// Starts the read, or continues it after the incomplete page `short`.
     fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> Flow {
         let origin = Origin::Query {
             query: self.handle,
@@ -329,7 +329,7 @@ impl WaitOp {
         }
     }
 
-    /// Returns the values in an answer, if it is what the caller has seen.
+    /// Returns the versions in `response` if the caller has already seen them; `None` if anything changed.
     fn values_if_unchanged<'a>(
         &self,
         cx: &Cx<'_>,
@@ -346,7 +346,7 @@ impl WaitOp {
         };
         let known = self.seen_context.as_ref()?;
         let is_same = match got.version {
-            // A key that is deleted or collected is what a caller without a context has seen.
+            // For a caller without a context, a deleted or purged key counts as unchanged.
             Some(version) => known.timestamp.map_or(got.siblings.is_empty(), |known| {
                 known == HlcTimestamp::new(version)
             }),
@@ -371,7 +371,7 @@ impl WaitOp {
         } else if cx.now.mono < self.soft_deadline {
             self.spawn_read(cx, Some(page))
         } else {
-            // Nobody knows whether the rest has changed. The cursor tells the caller so.
+            // Out of time: return the partial page. Its cursor shows that the remainder was not checked.
             self.end(cx, Response::Query(page))
         }
     }
@@ -399,7 +399,7 @@ impl WaitOp {
         self.sleep_until(cx, wake)
     }
 
-    /// Begins again at `wake`, unless the waiting has ended by then.
+    /// Schedules the next round for `wake`, or responds if the waiting time is over.
     fn sleep_until(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         if self.wait_until <= cx.now.mono {
             if self.is_long_poll && self.is_in_minority(cx) {
@@ -422,7 +422,7 @@ impl WaitOp {
         self.wait()
     }
 
-    /// True if most owners are out of reach. With exactly half, the side with most members goes on.
+    /// True if most owners are unreachable. In a tie, true unless a majority of the members is reachable.
     fn is_in_minority(&self, cx: &Cx<'_>) -> bool {
         let needed = if cx.cluster.reaches_majority() {
             Threshold::Half
@@ -460,7 +460,7 @@ impl WaitOp {
     }
 }
 
-/// Returns bytes with which all sort keys in a range begin.
+/// Returns a prefix that all sort keys in the range share.
 fn common_prefix(range: &QueryRange) -> Option<&[u8]> {
     let between = range
         .from
@@ -496,7 +496,7 @@ impl Operation for WaitOp {
             }
             Input::Timeout => self.on_timeout(cx),
             Input::ConfigChanged => {
-                // After a swap, the waiter watches the new contents.
+                // After a bulk load's swap, watch the new bucket generation.
                 if let Ok(bucket) = cx.cluster.catalogue.find(self.watched.bucket()) {
                     self.record_key.bucket = bucket.id;
                 }
@@ -516,7 +516,7 @@ impl Operation for WaitOp {
         Flow::WaitUntil(match self.phase {
             WaitPhase::Queued(at) | WaitPhase::Watching(at) => at,
             WaitPhase::Sleeping(at) => at.min(self.renew_at),
-            // The read answers by the deadline, and its error says more.
+            // Let the read time out first, because its error is more specific.
             WaitPhase::Reading => self.deadline + PAUSE_MAX,
         })
     }

@@ -1,4 +1,4 @@
-//! The operations of any node that want to hear of the next change on this node's disk.
+//! Watchers: subscriptions by operations on any node to the next change of records on this node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,15 +25,15 @@ use crate::{
 
 /// An operation that waits longer than this renews its watchers.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
-/// A renewal may be a second late.
+/// How long a watcher lives without renewal. Allows the renewal to be a second late.
 const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
-/// Orders the watchers so that a write visits only those that it concerns. Among ranges of one width, those
-/// that include a token are neighbours.
+/// The sort key of a watcher, chosen so that a write finds its watchers by range lookups. Among token ranges
+/// of the same width, those that contain a given token are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WatcherKey {
     bucket: BucketId,
-    /// The last token minus the first, rounded up to all ones in binary. So clients can make only 65 widths.
+    /// The width of the token range, rounded up to 2^n - 1, so that a lookup checks at most 65 widths.
     width: u64,
     item: Option<NamePrefix>,
     first: u64,
@@ -69,7 +69,7 @@ impl WatcherKey {
     }
 }
 
-/// True if a message to an operation is no reply, but the notification that follows one.
+/// True if the message is a change notification rather than the reply to a request.
 pub(super) const fn is_notification(reply: &Reply) -> bool {
     matches!(reply.body, ReplyBody::Message(Message::Notify { .. }))
 }
@@ -80,8 +80,8 @@ struct Watcher {
     expires_at: Instant,
 }
 
-/// Watchers live in memory, notify once, and end soon. So a lost notification costs seconds, and nothing
-/// else.
+/// The change subscriptions on this node. They are in-memory, one-shot and short-lived, so a lost
+/// notification only causes a delay of a few seconds.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     all: BTreeMap<WatcherKey, Watcher>,
@@ -130,7 +130,7 @@ impl Watchers {
         fits
     }
 
-    /// Prolongs a watcher. False if there is none, so that a change may have gone unheard.
+    /// Extends a watcher's lifetime. False if it no longer exists, in which case a change may be missed.
     fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: WatchScope) -> bool {
         let key = WatcherKey::new(from, id, interest);
         if self.all.get(&key).is_none_or(|watcher| watcher.id != id) {
@@ -167,7 +167,7 @@ impl Watchers {
         }
     }
 
-    /// Returns the watchers of a record. It also visits ranges that end less than their width before it.
+    /// Returns the watchers of a record. Widths are rounded up, so the lookup's results must be filtered.
     fn watching_record(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
         let ranges = self.range_widths(record.bucket).flat_map(move |width| {
             let lengths = self.prefix_lengths(record.bucket, width);
@@ -194,7 +194,7 @@ impl Watchers {
             .filter(|key| record.token <= key.last)
     }
 
-    /// Returns the distinct widths of a bucket's watchers.
+    /// Returns the distinct token range widths of a bucket's watchers.
     fn range_widths(&self, bucket: BucketId) -> impl Iterator<Item = u64> {
         let at_least = move |width| {
             let (key, _) = self.all.range(WatcherKey::lowest(bucket, width)..).next()?;
@@ -203,7 +203,7 @@ impl Watchers {
         iter::successors(at_least(0), move |width| at_least(width.checked_add(1)?))
     }
 
-    /// Returns the distinct lengths of the prefixes that watchers of this width name.
+    /// Returns the distinct key prefix lengths among a bucket's watchers with this token range width.
     fn prefix_lengths(&self, bucket: BucketId, width: u64) -> impl Iterator<Item = u8> {
         let at_least = move |length| {
             let start = WatcherKey {

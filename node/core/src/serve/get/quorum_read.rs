@@ -62,10 +62,10 @@ pub(crate) enum ReadRequester {
     Client {
         origin: Origin,
 
-        /// The versions that the client's session has seen. The answer must include them.
+        /// The versions that the client's session has seen. The result must include them.
         seen: VersionVector,
-        /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
-        /// states. Empty for all other reads.
+        /// For a feed: the nodes that logged a change of the key, which need not be owners. The result must
+        /// include their copies. Empty for all other reads.
         notifiers: Nodes,
     },
     /// Another operation of this node waits for the result.
@@ -75,15 +75,15 @@ pub(crate) enum ReadRequester {
     Recovery,
 }
 
-/// The rules that decide which answers a read needs.
+/// The quorum requirements and options of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRules {
     pub(crate) threshold: Threshold,
     pub(crate) scope: SiteScope,
-    /// True for a sloppy quorum: fallback nodes may stand in for replicas that do not answer.
+    /// True for a sloppy quorum: fallback nodes may substitute for replicas that do not respond.
     pub(crate) sloppy: bool,
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
-    /// answer, because fallback nodes hold only hints of recent writes.
+    /// respond, because fallback nodes hold only hints of recent writes.
     pub(crate) must_prove_absence: bool,
     /// True if the client has asked for the conflicts that are normally omitted.
     pub(crate) all_conflicts: bool,
@@ -93,7 +93,7 @@ impl ReadRules {
     /// Returns the rules for a read of `count` sites.
     pub(crate) fn in_sites(mut self, count: u8, bucket: &BucketInfo) -> Self {
         self.scope.count = count;
-        // A reader of several sites wants what their owners hold, and not just what is reachable.
+        // A multi-site read must see the owners' data in each site, so it cannot use fallbacks.
         self.sloppy &= count == 1 || bucket.site_count() == 1;
         self
     }
@@ -106,12 +106,12 @@ enum ReadPhase {
     Repairing {
         merged: VersionSet,
         holders: BTreeSet<NodeId>,
-        /// Replicas that refused the repair, and why.
+        /// Replicas that rejected the repair, and why.
         rejections: LiteMap<NodeId, RepairFailure>,
     },
 }
 
-/// A read of a key that is not strong, coordinated by this node.
+/// A read of an eventually consistent key, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct ReadOp {
     handle: OpHandle,
@@ -119,50 +119,46 @@ pub(crate) struct ReadOp {
     record_key: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
-    /// The replicas that must hold the result of a majority read, so that every later one asks at least one
-    /// of them. During a ring change, a client's read needs them in both rings.
+    /// The replicas that must store a majority read's result, so that every later majority read overlaps
+    /// them. During a ring change, a client's read needs this quorum in both rings.
     repair_quorum: Quorum,
-    /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
-    /// asked for hints, and replicas that are not trusted yet or are too full to be repaired.
+    /// The nodes that count as fallbacks in a sloppy quorum: actual fallbacks whose hints were requested, and
+    /// replicas that are not registered yet or whose disks are too full for a repair.
     fallbacks: Vec<NodeId>,
     calls: Gather<ReadCall, FetchResult>,
     /// The hedges that were due up to this instant have been handled.
     hedged_until: Option<Instant>,
-    /// A record that replicas need not send, because this node has it.
+    /// The locally cached record. A replica with an identical record responds with `NotModified`.
     cached: Option<Arc<StoredRecord>>,
     phase: ReadPhase,
-    /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
-    /// not rate-limited.
+    /// When to try one more node if responses are still missing. Unlike a hedge, this is not rate-limited.
     retry_at: Instant,
-    /// The nodes that have answered under an old GC epoch, and when each is asked again.
+    /// The nodes that responded under an old GC epoch, and when to resend the request to each.
     resend_at: LiteMap<NodeId, Instant>,
-    /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
-    /// check.
+    /// When to check next for unresponsive nodes. Other nodes' responses do not postpone the check.
     wake_at: Instant,
-    /// From this instant, fallbacks stand in for replicas that are within reach but silent.
+    /// From this instant, fallbacks substitute for replicas that are reachable but have not responded.
     fallback_at: Instant,
     deadline: Instant,
     is_local_suspect: bool,
     saw_corruption: bool,
-    /// Identifies the damage of the local record, if that damage was known before the read asked
-    /// the other replicas.
+    /// Identifies the corruption of the local record, if it was detected before the requests were sent.
     corruption_id: Option<CorruptionId>,
     /// This node's GC epoch when the read began.
     gc_epoch: GcEpoch,
-    /// How many read repairs of the local record this read has submitted that are not stored yet. A
-    /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
-    /// high a count only causes extra repairs.
+    /// The number of this read's pending repairs of the local record. A rejected repair stays counted,
+    /// because the rejection does not identify it. Overcounting only causes extra repairs.
     local_repairs: u32,
     /// How many of the pending repairs of the local record (`local_repairs`) began before the read was
     /// restarted, and so carry an outdated result.
     outdated_repairs: u32,
-    /// The memory that a read for a write has reserved. A client's read counts its memory in its origin.
+    /// The memory reserved by a read that precedes a write. A client's read tracks this in its `Origin`.
     reserved_bytes: usize,
 }
 
 impl ReadOp {
-    /// Starts to recover the local damaged record from all other replicas. None if there are no
-    /// others, or not all of them are within reach.
+    /// Starts to recover the corrupt local record from all other replicas. `None` if there are no others, or
+    /// any of them is unreachable.
     pub(crate) fn start_recovery(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -193,7 +189,7 @@ impl ReadOp {
         .ok()
     }
 
-    /// Starts a read. Fails if too few nodes are within reach.
+    /// Starts a read. Fails if too few nodes are reachable.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -249,7 +245,7 @@ impl ReadOp {
         Ok(op)
     }
 
-    /// Asks as many nodes as the quorum needs. False if too few are within reach.
+    /// Sends the request to just enough nodes for the quorum. False if too few are reachable.
     fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
         let reaches = |node| cx.cluster.reaches(node);
         let lacking = self.quorum.votes_missing(reaches);
@@ -279,7 +275,7 @@ impl ReadOp {
         order.extend(others);
         order.extend_from_slice(&self.fallbacks);
         // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
-        // nodes, which may be slow to answer too.
+        // nodes, which may be slow to respond too.
         let share = self.deadline.since(cx.now.mono) / 4;
         self.fallback_at = cx.now.mono + share.min(cx.limits.replica_timeout_max);
         self.wake_at = self.fallback_at;
@@ -313,8 +309,8 @@ impl ReadOp {
         }
     }
 
-    /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
-    /// reach.
+    /// Returns the replicas that must store the result. During a ring change, a sloppy read ignores the
+    /// second ring if the joint quorum is unreachable.
     fn current_repair_quorum(&self, cx: &Cx<'_>) -> Quorum {
         let joint = cx
             .cluster
@@ -355,7 +351,7 @@ impl ReadOp {
         if call.is_fallback {
             self.calls.call(cx, node, call);
         } else if node == cx.cluster.me {
-            // A job returns the decoded record, which a message to this node would not.
+            // Read locally with a job, because a loopback message would have to be decoded again.
             cx.submit(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
@@ -365,7 +361,7 @@ impl ReadOp {
         }
     }
 
-    /// Records the answer of a node. `counts` says whether it may count towards the quorum.
+    /// Records the response of a node. `counts` says whether it may count towards the quorum.
     fn record_copy(
         &mut self,
         cx: &mut Cx<'_>,
@@ -405,7 +401,7 @@ impl ReadOp {
         }
     }
 
-    /// True if `node` has sent an answer that counts towards the quorum.
+    /// True if `node` has sent a response that counts towards the quorum.
     fn counts_for_quorum(&self, node: NodeId) -> bool {
         matches!(
             self.calls.response(node),
@@ -413,12 +409,12 @@ impl ReadOp {
         )
     }
 
-    /// True if the answer of `node` counts towards the quorum as an owner's, and not only as a fallback's.
+    /// True if `node` has responded, and counts towards the quorum as an owner rather than a fallback.
     fn counts_as_replica(&self, node: NodeId) -> bool {
         self.counts_for_quorum(node) && !self.fallbacks.contains(&node)
     }
 
-    /// Returns the number of answers that count towards the quorum.
+    /// Returns the number of responses that count towards the quorum.
     fn quorum_response_count(&self) -> usize {
         self.calls
             .called_nodes()
@@ -426,7 +422,7 @@ impl ReadOp {
             .count()
     }
 
-    /// Returns the number of answers from fallbacks that count towards the quorum.
+    /// Returns the number of responses from fallbacks that count towards the quorum.
     fn fallback_response_count(&self) -> usize {
         self.fallbacks
             .iter()
@@ -434,7 +430,7 @@ impl ReadOp {
             .count()
     }
 
-    /// Returns the number of answers from replicas that count towards the quorum.
+    /// Returns the number of responses from replicas that count towards the quorum.
     fn replica_response_count(&self) -> usize {
         self.quorum_response_count() - self.fallback_response_count()
     }
@@ -445,7 +441,7 @@ impl ReadOp {
         responses.filter_map(|(node, response)| Some((node, response.copy()?)))
     }
 
-    /// Returns the versions and version vectors of those copies.
+    /// Returns the version sets of the copies received so far.
     fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
         self.copies().filter_map(|(_, copy)| copy.version_set())
     }
@@ -454,8 +450,7 @@ impl ReadOp {
         matches!(self.calls.response(node), Some(FetchResult::Failed))
     }
 
-    /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
-    /// replies.
+    /// Contacts more nodes if the quorum is not met. Otherwise merges the responses, and repairs or replies.
     fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         assert!(
             matches!(self.phase, ReadPhase::Gathering),
@@ -528,12 +523,12 @@ impl ReadOp {
         }
     }
 
-    /// Checks that the quorum's answers include every version that the session has seen. If they do
-    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too.
-    /// Returns None if the read can go on.
+    /// Checks that the responses include every version that the session has seen. If not, reads all other
+    /// replicas in all sites, and fails with `stale` if they lack the versions too. Returns `None` if the
+    /// read can proceed.
     ///
-    /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
-    /// its tombstone was collected; or the missing version vector entries were compacted or folded away.
+    /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
+    /// key, because its tombstone was purged; or compaction has removed their version vector entries.
     fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self
             .session_vector()
@@ -587,7 +582,7 @@ impl ReadOp {
         matches!(self.calls.response(node), Some(FetchResult::Copy { .. }))
     }
 
-    /// Discards all answers, and starts the read again.
+    /// Discards all responses, and starts the read again.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
@@ -603,14 +598,14 @@ impl ReadOp {
         self.wait()
     }
 
-    /// Fails the read because too few nodes have answered or were repaired.
+    /// Fails the read because too few nodes have responded or been repaired.
     fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let ReadPhase::Repairing { rejections, .. } = &self.phase {
             let error = self.repair_timeout_error(cx, rejections);
             return self.end(cx, Err(error));
         }
         if self.responses_still_needed(cx) == 0 {
-            // A quorum has answered, but lacks versions that the client has seen, or has sent only digests.
+            // A quorum responded, but lacks versions that the client has seen, or sent only digests.
             if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
                 return self.fail_behind_session(cx);
             }
@@ -674,7 +669,7 @@ impl ReadOp {
     }
 
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
-        // No clock hides a value from a feed. Its removal is a change of its own.
+        // A feed still shows expired values, and reports their later removal as a separate change.
         let now_ms = if self.notifiers().is_empty() {
             cx.time_for_expiry(merged).ok_or_else(unknown_time_error)?
         } else {
@@ -698,7 +693,7 @@ impl ReadOp {
     fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
-            // It may hold a deleted value whose tombstone the other replicas have collected.
+            // It may hold a deleted value whose tombstone the other replicas have purged.
             JobResult::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
             JobResult::Read(state) => {
                 let me = cx.cluster.me;
@@ -737,7 +732,6 @@ impl ReadOp {
         }
     }
 
-    /// Handles the client's cancellation.
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
         self.end(cx, Err(cancelled_error()))
@@ -762,7 +756,7 @@ impl ReadOp {
     }
 }
 
-/// Returns what a client sees of a state that is not strong.
+/// Builds the client's reply from the version set of an eventually consistent key.
 pub(crate) fn to_get_reply(
     cx: &Cx<'_>,
     key: &RecordKey,
@@ -776,7 +770,7 @@ pub(crate) fn to_get_reply(
     ))
 }
 
-/// Returns the digest of a state, if it has one and was read for a feed.
+/// Returns the digest by which a feed deduplicates this state. `None` if it has none, or for other reads.
 pub(crate) fn feed_digest(
     notifiers: &[NodeId],
     key: &RecordKey,

@@ -17,7 +17,7 @@ fn create_indexes(fixture: &mut Fixture, fields: &str) {
 }
 
 fn define_indexes(fixture: &mut Fixture, fields: &str) {
-    // A build waits for disk space. So one scan builds them all.
+    // Simulate low disk space to delay the build, so that one scan builds all the indexes.
     fixture.node.shared.cluster.host_status.disk_low = true;
     for field in fields.chars() {
         let index = IndexInfo {

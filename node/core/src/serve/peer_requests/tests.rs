@@ -1,4 +1,4 @@
-//! How a replica answers other nodes.
+//! Tests a replica's responses to other nodes.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -23,7 +23,7 @@ use crate::{
     storage::{RecordKey, gc_epochs::slot_of, identity::incarnation_table::DirectoryVerdict},
 };
 
-/// Delivers a record from another node, and returns this node's verdict, if it answers.
+/// Delivers a record from another node, and returns this node's verdict, if it responds.
 fn replicate(
     fixture: &mut Fixture,
     key: &str,
@@ -80,7 +80,7 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         } => Some((state.clone(), *suspect, *digest)),
         _ => None,
     });
-    responses.into_iter().next().expect("it is answered").1
+    responses.into_iter().next().expect("the replica responds").1
 }
 
 #[test]

@@ -26,7 +26,7 @@ const SLOW_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct LocalWrite {
-    /// When the job is withdrawn if it still waits for the disk. `None` if it is too late for that.
+    /// When to cancel the job if it is still waiting for the disk. `None` once that time has passed.
     cancel_at: Option<Instant>,
 }
 
@@ -75,7 +75,7 @@ impl LocalWrite {
     }
 }
 
-/// Withdraws the job. Returns false if it has already run.
+/// Cancels the job that creates the version. Returns false if it has already run.
 pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
     cx.replica
         .cancel_queued_jobs(coordinator.location(), coordinator.handle)
@@ -87,8 +87,8 @@ pub(super) fn on_rejected(
     coordinator: &mut Coordinator,
     why: &Rejection,
 ) -> NextStep {
-    // The other replicas may have what the local record lacks. After tombstone GC, the result of an earlier
-    // read may contain deleted values.
+    // Read from a quorum if the local record lacks versions, or if tombstone GC has invalidated an earlier
+    // read, whose result may contain deleted values.
     let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
     if lacks_versions && !coordinator.needs_read || *why == Rejection::StaleGcEpoch {
         return NextStep::Read;
@@ -113,7 +113,7 @@ fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
         Some(request) => {
             NextStep::Forward(request, candidates(cx, coordinator).with_this_node_last())
         }
-        // The forwarding node has asked another coordinator by now.
+        // This write was forwarded, and its sender may have tried another coordinator by now.
         None => coordinator.restart_as_retry(),
     }
 }

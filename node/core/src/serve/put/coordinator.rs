@@ -19,7 +19,7 @@ use crate::{
     serve::validate::EventualWrite,
 };
 
-/// This node as the coordinator of one write.
+/// The state of a write that this node coordinates, common to all phases.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
     pub(super) handle: OpHandle,
@@ -133,8 +133,8 @@ impl Coordinator {
         NextStep::Read
     }
 
-    /// Fails if the write's guard no longer holds. An importer that takes over a bulk load starts to write as
-    /// soon as the nodes have the new configuration.
+    /// Fails if the bucket id or bulk load ticket that the write expects is no longer current. An importer
+    /// that takes over a bulk load starts writing as soon as the nodes have the new configuration.
     pub(super) fn check_guard(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let write = &self.write;
         cx.cluster.catalogue.check_guard(&write.bucket, write.guard)

@@ -76,7 +76,7 @@ fn not_applied(why: &str) -> ErrorBody {
     ErrorBody::new(ErrorCode::Unavailable, why).not_applied()
 }
 
-/// Returns the error for a retry that is older than what its key remembers.
+/// Returns the error for a retry so old that its key may no longer store its operation id.
 fn op_id_forgotten_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     let message = format!(
@@ -111,7 +111,7 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
         .with_advice(advice)
 }
 
-/// Returns the error for a version that the local replica refused to create.
+/// Returns the error for a write that the local replica rejected.
 pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection) -> ErrorBody {
     let key = &write.record_key;
     match rejection {
@@ -120,7 +120,7 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection
             ErrorCode::OpIdReused,
             format!("another write to key {key} already used this operation id; use a new id"),
         ),
-        // The write may only look old by this node's clock. Another node can tell.
+        // Without cluster time, the write may only appear old. Make the client try another node.
         Rejection::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
         Rejection::TooOld => op_id_forgotten_error(write),
         Rejection::TooManySiblings(count) => ErrorBody::new(

@@ -34,17 +34,17 @@ use crate::{
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
-/// The first pause after a node has refused an attempt because the rings differed. It doubles each time.
+/// The initial backoff after an attempt is rejected for a stale ring epoch. It doubles each time.
 const STALE_RING_DELAY: Duration = Duration::from_millis(5);
 const STALE_RING_DELAY_MAX: Duration = Duration::from_millis(160);
 /// Coordinators time out before the client does, by a twentieth of the timeout and at most this long.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
-/// How long a write waits for the next ring, after the last owner of the present one has given it up.
+/// How long a strong write waits for the next ring, after the last owner in the current ring has failed it.
 const NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
-/// A proposer gets time for this many round trips between the sites of its key: it may lose a round or two.
+/// The cross-site round trips allowed for a Paxos proposer, enough to lose a round or two.
 const PROPOSER_ROUND_TRIPS: u32 = 8;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
 /// counts as new.
@@ -97,7 +97,7 @@ impl Coordinators {
         }
     }
 
-    /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
+    /// Returns the candidates for a write that this node received as a fallback: the owners, then this node.
     pub(crate) fn owners_then_this_node(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
             fallbacks: FallbackPolicy::ThisNode,
@@ -126,34 +126,34 @@ impl Coordinators {
     }
 }
 
-/// Asks one coordinator after the other, until one of them answers the write.
+/// Forwards a write to one coordinator after another, until one returns a result.
 ///
-/// This is no `Gather`: an earlier attempt is never cancelled, and the request changes with each one.
+/// This does not use `Gather`, because earlier attempts stay active, and the request changes with each one.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     origin: Origin,
     principal: Principal,
     write: WriteRequest,
     coordinators: Coordinators,
-    /// The id of the next attempt. Each has its own, because a node's refusal of one attempt says nothing
-    /// about other attempts at the same node.
+    /// The id of the next attempt. Each attempt has its own, because a node's rejection of one attempt does
+    /// not prove that it did not apply another.
     next_id: RpcId,
     /// The attempts that may have applied the write, each with its id and its node.
     attempts: Vec<(RpcId, NodeId)>,
-    /// The nodes that have refused to coordinate the write.
+    /// The nodes that have rejected the forwarded write.
     rejected_by: Vec<NodeId>,
-    /// The answer, unless the next ring brings another coordinator before `retry_at`.
+    /// The error to return at `retry_at`, unless a new ring provides another coordinator by then.
     deferred_response: Option<Response>,
     retry_at: Instant,
     stale_epoch_backoff: ResendTimer,
-    /// When the coordinators give up. Only their errors can name the replicas that are at fault, so these
-    /// must arrive before `deadline`.
+    /// The deadline given to coordinators. It precedes `deadline` so that their errors, which name the failed
+    /// replicas, arrive in time.
     coordinator_deadline: Instant,
     deadline: Instant,
 }
 
 impl ForwardOp {
-    /// Returns an operation that has asked no node yet.
+    /// Creates the operation without sending anything.
     pub(crate) fn new(
         cx: &Cx<'_>,
         handle: OpHandle,
@@ -181,8 +181,8 @@ impl ForwardOp {
         }
     }
 
-    /// Sends the write to the best owner or, if none is within reach, to the first fallback. Fails if no
-    /// node can be asked.
+    /// Sends the write to the best owner or, if none is reachable, to the first fallback. Fails if there is
+    /// no candidate.
     pub(crate) fn start(mut self, cx: &mut Cx<'_>) -> Result<Self, ErrorBody> {
         if self.try_next_coordinator(cx) {
             return Ok(self);
@@ -226,7 +226,7 @@ impl ForwardOp {
         Some((Origin::Peer { node, rpc }, self.coordinator_deadline))
     }
 
-    /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
+    /// Records an attempt at `node`, and returns the RPC id that the node's response will carry.
     fn record_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.attempts.is_empty();
         self.write.resent |= !self.attempts.is_empty();
@@ -260,7 +260,7 @@ impl ForwardOp {
         true
     }
 
-    /// Returns the node to ask next: the fastest of those that were asked least often.
+    /// Returns the next coordinator to try: the most preferred among those with the fewest attempts.
     fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let has_space = !cx.cluster.host_status.disk_low || self.write.value.is_none();
         let is_eligible = |node: &NodeId| {
@@ -270,7 +270,7 @@ impl ForwardOp {
         let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.is_strong {
             order.sort_by_key(|node| self.proposer_rank(cx, *node));
-            // Only a proposer in the home site has a local majority. That outranks the last proposer.
+            // Above all, prefer the site with a majority of the owners: it needs no cross-site round trip.
             if let Some(home) = cx.cluster.majority_site(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
             }
@@ -279,8 +279,7 @@ impl ForwardOp {
             order.sort_by_key(|node| *node == cx.cluster.me);
         }
         order.retain(|node| is_eligible(node));
-        // Fallbacks come after every owner was tried, and only if some owner has not answered at
-        // all.
+        // Use fallbacks only after every owner was tried, and only if some owner has not responded.
         let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackPolicy::Reachable
             && order.iter().all(|node| self.attempts_at(*node) > 0)
@@ -318,8 +317,8 @@ impl ForwardOp {
         )
     }
 
-    /// True if an owner of a strong key may have refused because it has switched to a ring in which it is no
-    /// owner. This node will then soon know the new owners.
+    /// True if an owner of a strong key may have rejected the write because it has switched to a ring in
+    /// which it is no longer an owner. This node will then soon learn the new owners.
     fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx.cluster.second_ring_owners(&self.coordinators.record_key);
         self.coordinators.is_strong
@@ -337,9 +336,8 @@ impl ForwardOp {
             .count()
     }
 
-    /// Returns how long to wait for a coordinator before another one is asked as well. Several
-    /// nodes may be silent at once, so each gets only a part of the remaining time. Once all have
-    /// been asked, the intervals grow.
+    /// Returns how long to wait for a coordinator before also trying another. Several nodes may be
+    /// unresponsive, so each gets only part of the remaining time. Once all were tried, the timeouts grow.
     fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
         let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
@@ -348,7 +346,7 @@ impl ForwardOp {
             // minimum exceeds `LATE_AFTER_MS`: if the first request arrives after the second was sent, it is
             // then old enough to be treated as a retry.
             let least = Duration::from_millis(LATE_AFTER_MS) * 2;
-            // Each further proposer is a rival, which makes all of them slower.
+            // Allow for cross-site latency: a premature second proposer would compete and slow both down.
             let owners = self.coordinators.owners.iter().copied();
             let round_trip = cx.cluster.round_trip_to_remote(owners);
             let rounds = (round_trip * PROPOSER_ROUND_TRIPS).min(share * 2);
@@ -364,9 +362,9 @@ impl ForwardOp {
         rpc_timeout.min(share.max(cx.limits.replica_timeout_min))
     }
 
-    /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
-    /// write. This node has validated the request, so even `invalid_argument` depends on the coordinator's
-    /// own record, clock or configuration. Only a rejection that a strong key has stored binds all attempts.
+    /// Converts one coordinator's rejection to `unknown_outcome`, because another may have applied the write.
+    /// This node has validated the request, so even `invalid_argument` depends on the coordinator's record,
+    /// clock or configuration. Only a rejection stored in a strong key holds for all attempts.
     fn to_unknown_outcome(&self, error: ErrorBody) -> ErrorBody {
         if error.definite || error.code == ErrorCode::UnknownOutcome {
             return error;
@@ -386,7 +384,7 @@ impl ForwardOp {
         })
     }
 
-    /// True if the write is the proposal of a strong read.
+    /// True if this is an internal write that runs a Paxos round on behalf of a strong read.
     const fn is_for_strong_read(&self) -> bool {
         matches!(self.write.update, UpdateKind::Read | UpdateKind::Expire)
     }
@@ -459,7 +457,7 @@ impl ForwardOp {
                 return self.wait();
             }
             if !self.attempts.is_empty() {
-                // Another node may have applied the write, and may still answer.
+                // Another node may have applied the write, and may still respond.
                 return self.wait();
             }
         }
@@ -551,7 +549,7 @@ impl ForwardOp {
     }
 }
 
-/// True for the errors with which a strong key refuses an operation because of its state.
+/// True for the errors with which a strong write is rejected because of the key's current value.
 const fn depends_on_value(code: ErrorCode) -> bool {
     matches!(
         code,
@@ -588,7 +586,7 @@ impl Operation for ForwardOp {
 
 /// Recognises a forwarded write that the network has delivered twice.
 ///
-/// Without this check, the duplicate could be refused after the original was executed, for example
+/// Without this check, the duplicate could be rejected after the original was executed, for example
 /// because a limit is reached in between. The sender would then report the write as not applied. A
 /// deliberate retry is a different message, since less of its time budget is left.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! Turns a validated write into the job that creates its version, for single writes and for pages.
+//! Turns a validated write into the job that creates its version, for single writes and for batches.
 
 use quorate_wire::Limit;
 
@@ -20,16 +20,16 @@ impl EventualWrite {
         matches!(self.effect.rules().pre_read, PreReadRule::LikeGet { .. })
     }
 
-    /// True if a read of the bucket's R replicas finds each attempt of this write that this site has
-    /// acknowledged. A write that has seen an attempt in another site carries its id along.
+    /// True if a read of R replicas sees every attempt of this write that was acknowledged in this site. If a
+    /// later write has seen an attempt in another site, it carries that attempt's operation id along.
     fn read_quorum_sees_attempts(&self) -> bool {
         let info = &self.bucket.info;
         !self.sloppy && info.r.saturating_add(self.w) > info.n
     }
 
-    /// Returns what the local replica must do. `base` is the result of the preceding quorum read, if any, and
-    /// `gc_epoch` is the GC epoch when that read began. Fails if the write needs a time that is not
-    /// available.
+    /// Builds the local replica's job for this write. `base` is the result of the preceding quorum read, if
+    /// any, and `gc_epoch` is the GC epoch when that read began. Fails if the write needs the cluster time or
+    /// a timestamp, and none is available.
     pub(crate) fn build_intent(
         &self,
         cx: &mut Cx<'_>,
@@ -61,7 +61,8 @@ impl EventualWrite {
         } else {
             sent_ms.max(now_ms)
         };
-        // If such a read has not found the write, it has not ended here, and may follow all that was found.
+        // If an overlapping quorum read found no earlier attempt, none was acknowledged in this site, so the
+        // write may be ordered after everything that was read.
         let is_as_new = base.is_some() && self.reads_like_get() && self.read_quorum_sees_attempts();
         let version = VersionWrite {
             op: self.op,

@@ -23,8 +23,8 @@ use crate::model::{
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
 pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(1);
-/// The same for a restore, whose key may be too large to read in a second. Keys remember operation ids for
-/// longer than this, so a second copy of the restore still merges with the first.
+/// Maximum age of the read that precedes a restore, whose key may take over a second to read. Operation ids
+/// are retained for longer than this, so a duplicate restore is still merged with the first.
 const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,7 +28,7 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) enum Preparation {
     /// The result of the read is usable up to this instant.
     Reading { valid_until: Instant },
-    /// The timestamp lease is being written to disk, as after a start or for the first lww bucket.
+    /// The upper bound on timestamps is being stored, after startup or for the first last-write-wins bucket.
     AwaitingLease { check_at: Instant },
 }
 

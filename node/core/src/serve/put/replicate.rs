@@ -35,8 +35,8 @@ use crate::{
     serve::peer_requests::repair_lagging,
 };
 
-/// The first pause before the coordinator resends a record that a replica has refused. The pause
-/// doubles with each refusal, up to `RESEND_BACKOFF_MAX`.
+/// The first pause before the coordinator resends a record that a replica has rejected. The pause
+/// doubles with each rejection, up to `RESEND_BACKOFF_MAX`.
 const RESEND_BACKOFF_MIN: Duration = Duration::from_millis(25);
 const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
 
@@ -60,12 +60,12 @@ pub(super) struct Replication {
 struct PendingCopy {
     sent_at: Instant,
     resend: ResendTimer,
-    /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
+    /// When to use a fallback instead, if the recipient has not responded.
     fallback_at: Option<Instant>,
-    /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
+    /// The backoff before resending after a rejection; shorter than the backoff after a timeout.
     rejection_backoff: ResendTimer,
-    /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
-    /// not refused the copy.
+    /// The resource limit that the recipient gave as the reason for its last rejection. None if it has
+    /// not rejected the copy.
     limit: Option<Limit>,
 }
 
@@ -92,8 +92,8 @@ impl Replication {
                 self.await_ack(cx, node);
             }
         }
-        // Even a replica that seems unreachable gets the record, because it may be back. Its fallback is
-        // asked at once, so the write loses no time.
+        // Send the record even to a replica that seems unreachable, because it may have recovered. Also use
+        // its fallback immediately, so that the write is not delayed.
         let remote = self.routes.send_in_site(cx, &replicas, &self.quorum, delta);
         for &node in &replicas {
             if self.sloppy && !cx.cluster.reaches(node) && self.quorum.has_voter(node) {
@@ -208,7 +208,7 @@ impl Replication {
                 if copy.limit.is_none() {
                     cx.latencies.record_timeout(node, now.since(copy.sent_at));
                 } else if self.sloppy {
-                    // The node has refused the copy before. If it stays silent now, it may be down.
+                    // The node rejected the last attempt. If it does not respond to this one, it may be down.
                     copy.fallback_at.get_or_insert(now + rpc_timeout);
                 }
                 copy.resend.back_off(now);
@@ -283,8 +283,8 @@ impl Replication {
     }
 }
 
-/// Whether a rejection is transient, so that a fallback would only add load. A full disk lasts, and a
-/// new data directory stays unregistered for as long as a network partition does.
+/// Whether a rejection is transient, so that a fallback would only add load. A full disk is persistent, and a
+/// new data directory stays unregistered for the duration of a network partition.
 const fn is_overload(limit: Limit) -> bool {
     !matches!(limit, Limit::DiskFull | Limit::Unregistered)
 }

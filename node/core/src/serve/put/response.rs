@@ -23,7 +23,7 @@ pub(super) struct AppliedWrite {
     op: OpId,
     /// The new version. `None` if an earlier attempt had already applied the write.
     dot: Option<Dot>,
-    /// How much the write has changed, if its mode counts that.
+    /// For a document patch: the number of top-level fields added or removed.
     changes: Option<i64>,
 }
 
@@ -73,12 +73,13 @@ impl AppliedWrite {
         self.record_outcome(cx, AckState::Acknowledged);
         let cluster = cx.cluster;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        // A new increment has just ended the old windows of its counter. A known retry has not.
+        // A new increment has already expired its counter's old time windows, but a deduplicated retry has
+        // not.
         let expired_ms = if self.dot.is_some() { 0 } else { now_ms };
         let version_set = self.stored.record.version_set.visible_at(expired_ms);
         let context = version_set.context_at(now_ms);
         let siblings = version_set.visible_to_writer(write.op, self.dot, now_ms);
-        // The sender of a restore knows the values, which may be very large.
+        // Do not echo the values of a restore, which may be very large.
         let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
         let primaries = quorum.primary_votes(|node| acks.has_replica(node));
         let number = version_set.rules().numeric_value().or(self.changes);

@@ -26,16 +26,17 @@ use crate::{
 /// up on one node and asked another. In milliseconds.
 pub(crate) const LATE_AFTER_MS: u64 = 250;
 
-/// How far a date may be ahead of the cluster's time on this node, in milliseconds.
+/// How far a write's claimed send time may be ahead of the cluster time, in milliseconds.
 const DATE_AHEAD_MAX_MS: u64 = 2_000;
 
-/// An id whose date is off by more milliseconds than this is a hash, and has no date.
+/// An operation id whose embedded time is off by more than this is assumed to be a hash without a time.
 const DATE_ERROR_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
-/// A UUID of version 7 that is further ahead has no time, also for all its retries. In milliseconds.
+/// The time in a version 7 UUID is ignored if it is further ahead than this, in retries too.
 const CLOCK_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
 
-/// Returns the date in an id that a library or a node has made around `time_ms`, in unix milliseconds.
+/// Returns the send time that a client library or a node has embedded in an operation id, in Unix
+/// milliseconds. `None` if there is none, or it is more than a week from `time_ms`.
 #[must_use]
 pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
     let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::of(op_id) else {
@@ -48,11 +49,11 @@ pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(test, derive(Default))]
 pub(crate) struct WriteTiming {
-    /// The write's date, or else the present.
+    /// The time of the write's first attempt, or the current time if that is unknown.
     pub(crate) issued_ms: u64,
-    /// No attempt of the write is remembered under an earlier time. `None` if nothing proves such a time.
+    /// A lower bound on the time under which any attempt was recorded for deduplication. `None` if unknown.
     pub(crate) sent_ms: Option<u64>,
-    /// True if the write's date comes from this node, because the request has no time.
+    /// True if this node assigned the time of the first attempt, because the request carries none.
     is_dated_here: bool,
     pub(crate) retry: RetryStatus,
     pub(crate) expires_at_ms: Option<u64>,
@@ -61,7 +62,7 @@ pub(crate) struct WriteTiming {
 }
 
 impl WriteTiming {
-    /// Returns the times of a write. Fails if its date is in the future, unless a forwarder has checked it.
+    /// Determines a write's times. Fails if it is dated in the future, unless a forwarding node checked that.
     pub(crate) fn from_request(
         cx: &Cx<'_>,
         bucket: &Bucket,
@@ -75,16 +76,16 @@ impl WriteTiming {
         let id_date_ms = date_in_id(op_id, time_ms);
         let in_id_ms = id_date_ms.or_else(|| uuid_v7_time_ms(cx, bucket, op_id));
         let latest_ms = explicit_ms.max(in_id_ms).unwrap_or(0);
-        // A node that does not know the cluster's time cannot judge a date.
+        // Without a confirmed cluster time, only a grossly wrong send time can be rejected.
         let ahead_max_ms = confirmed_ms.map_or(DATE_ERROR_MAX_MS, |_| DATE_AHEAD_MAX_MS);
         let is_checked = is_forwarded && explicit_ms.is_some();
         if time_ms + ahead_max_ms < latest_ms && !is_checked {
             return Err(future_date_error(latest_ms, time_ms));
         }
-        // Nor may it remember the time of a caller's clock that seems fast.
+        // If the UUID's time seems ahead, it must not be stored without a confirmed cluster time.
         let is_unreliable =
             id_date_ms.is_none() && Some(time_ms + DATE_AHEAD_MAX_MS) < in_id_ms && !is_checked;
-        // An unconfirmed clock may be far ahead, and a counter is not folded before its dates have passed.
+        // For counters, prefer the client's time to an unconfirmed clock: a future time delays compaction.
         let caller_ms = in_id_ms.filter(|_| {
             confirmed_ms.is_none() && bucket.rules().retries == RetryHandling::Subtracted
         });
@@ -99,8 +100,8 @@ impl WriteTiming {
         } else {
             RetryStatus::No
         };
-        // Without any time, a write counts as new, unless it may be a repetition and a second effect would
-        // be a wrong answer. A second sibling is none.
+        // A write without any time counts as new, unless it may be a retry and applying it twice would give a
+        // wrong result. A duplicate sibling is harmless.
         let may_be_old = match bucket.rules().retries {
             RetryHandling::NeverApplied => retry.is_possible(),
             RetryHandling::Subtracted => retry.is_resent(),
@@ -129,10 +130,10 @@ impl WriteTiming {
         })
     }
 
-    /// Records the write's date in the request, so that each node to which it is forwarded sees the same.
-    /// A node that does not know the cluster's time leaves that to the next one. Nor does it give a date of
-    /// its own while most clocks disagree: to the next node, the write could look so late that its key may
-    /// have forgotten it.
+    /// Stores the time of the first attempt in the request, so that all coordinators use the same time.
+    ///
+    /// Skipped if the cluster time is unknown, or if this node assigned the time while most clocks disagree.
+    /// The next node might otherwise consider the write too old to deduplicate.
     pub(crate) fn set_issue_time(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
         let is_unreliable = self.is_dated_here && !cx.do_clocks_agree();
         if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() && !is_unreliable {
@@ -158,7 +159,7 @@ fn uuid_v7_time_ms(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
         return None;
     };
     let time_ms = cx.estimated_time_ms();
-    // Only where a second effect would be a wrong answer is a fast clock worth a refusal.
+    // Reject writes from a fast client clock only in modes where a duplicate would give a wrong result.
     let ahead_max_ms = match bucket.rules().retries {
         RetryHandling::NeverApplied | RetryHandling::Subtracted => CLOCK_AHEAD_MAX_MS,
         RetryHandling::Merged => DATE_AHEAD_MAX_MS,

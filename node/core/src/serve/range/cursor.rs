@@ -1,8 +1,8 @@
 //! The envelope of the cursors that clients get from listings, queries and feeds.
 //!
 //! A cursor is a position, followed by a checksum of that position and its [`CursorScope`]. So a cursor that
-//! is damaged, or comes with another request, is refused and not misread. The checksum is no signature: a
-//! client can forge any position, and whoever opens a cursor must cope with that.
+//! is corrupt or belongs to another request is rejected rather than misread. The checksum is not a signature:
+//! a client can forge any position, so decoded positions must be validated.
 
 use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode};
@@ -21,7 +21,7 @@ const CHECKSUM_BYTES: usize = 8;
 pub enum CursorScope<'a> {
     /// The listings of one bucket. The position is a token in big-endian order, and then a key.
     Listing {
-        /// The ring's seed, which tells the default buckets of two clusters apart.
+        /// The ring's seed, which distinguishes the default buckets of two clusters.
         seed: u32,
         /// The bucket.
         bucket: BucketId,
@@ -30,8 +30,8 @@ pub enum CursorScope<'a> {
     AnyListing,
     /// The queries of this range in this order.
     Query(&'a StoreRange, ScanOrder),
-    /// The feeds of buckets with this name. The cursor of an earlier bucket or of another cluster opens, so
-    /// that its consumer can be told to resync.
+    /// The feeds of buckets with this name. A cursor from an earlier bucket or another cluster still decodes,
+    /// so that its consumer gets a `resync` error.
     Feed(&'a str),
 }
 
@@ -42,7 +42,7 @@ impl CursorScope<'_> {
         [position, &self.checksum(position)].concat().into()
     }
 
-    /// Returns the position in a cursor. Fails if the cursor is damaged, or of another scope.
+    /// Returns the position in a cursor. Fails if the cursor is corrupt or belongs to another scope.
     pub(crate) fn decode_cursor(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
         let position = cursor_position(cursor);
         if cursor.ends_with(&self.checksum(&position)) {
@@ -52,7 +52,7 @@ impl CursorScope<'_> {
         }
     }
 
-    /// Returns the error for a cursor that no node has made for this scope.
+    /// Returns the error for a cursor that is invalid in this scope.
     pub(crate) fn invalid_cursor_error(self) -> ErrorBody {
         let other = match self {
             Self::Listing { .. } | Self::AnyListing => {
@@ -71,7 +71,7 @@ impl CursorScope<'_> {
     }
 }
 
-/// Returns the position in a cursor that a node has just made. Checks nothing.
+/// Returns the position in a trusted cursor, without verifying its checksum.
 #[must_use]
 pub fn cursor_position(cursor: &Bytes) -> Bytes {
     cursor.slice(..cursor.len().saturating_sub(CHECKSUM_BYTES))
@@ -119,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Consumers keep their cursors across upgrades.
+    /// The encoding must not change, because consumers keep their cursors across upgrades.
     #[test]
     fn feed_cursor_matches_golden_bytes() {
         assert_eq!(

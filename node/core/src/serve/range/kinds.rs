@@ -1,4 +1,4 @@
-//! What the kinds of range reads differ in: what is scanned, when a node must refuse, and what a row has.
+//! Defines for each kind of range read what is scanned, when the read is rejected, and what a row contains.
 
 use std::ops::RangeInclusive;
 
@@ -28,15 +28,15 @@ use crate::{
     },
 };
 
-/// The records in one scan of a listing.
+/// Maximum records per store scan of a listing.
 const LISTING_SCAN_RECORDS: usize = 1_024;
-/// The bytes in one scan of a listing. Most are values, which its rows leave out.
+/// Maximum bytes per store scan of a listing. Most of them are values, which the listing omits.
 const LISTING_SCAN_BYTES: usize = 4 << 20;
-/// The rows in a page of a listing with values. They are decoded under the node's lock.
+/// Maximum rows per page of a listing with values, which are decoded under the node's lock.
 const VALUE_ROWS_MAX: usize = 500;
-/// The bytes in one scan for an operator.
+/// Maximum bytes per store scan for an operator's `verify` or `salvage`.
 const INSPECTION_SCAN_BYTES: usize = 512 << 10;
-/// The pages that a node reads for operators at once.
+/// Maximum concurrent page reads for operators' `verify` and `salvage` requests.
 const INSPECTIONS_MAX: usize = 8;
 
 /// The state of the derived tables from which pages are read.
@@ -46,7 +46,7 @@ pub(crate) struct PageSources<'a> {
     pub(crate) logs: &'a FeedLogs,
 }
 
-/// Reads that share a limit. The pools are bulkheads: a flood of listings cannot stop a transfer.
+/// A group of range reads with its own concurrency limit, so that a flood of listings cannot stop a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReadPool {
     Listings,
@@ -81,15 +81,16 @@ impl ReadPool {
 pub(super) struct ScanRules {
     pub(super) pool: ReadPool,
     pub(super) table: Table,
-    /// The only bucket whose records are wanted. The store reads no others.
+    /// If set, the store reads only this bucket's records.
     pub(super) bucket: Option<BucketId>,
     pub(super) rows_max: usize,
     /// One scan reads this many records, or about `scan_bytes`.
     pub(super) scan_records: usize,
     pub(super) scan_bytes: usize,
-    /// True if further scans fill up a page that one has left short.
+    /// True if further scans follow when one scan does not fill the page.
     pub(super) scans_until_full: bool,
-    /// True if the scan goes before background work. It must then stay short, also among deleted keys.
+    /// True if the scan has priority over background work. It must then stay short even in a run of deleted
+    /// keys.
     pub(super) is_urgent: bool,
 }
 
@@ -165,7 +166,7 @@ impl ScanRules {
     }
 }
 
-/// Returns the requested keys that a peer may read. The quarantine shares a table with the node's own state.
+/// Restricts the requested range for the quarantine, which shares a table with the node's private state.
 pub(super) fn readable_keys(request: &ReadRange) -> StoreRange {
     let mut keys = request.keys.clone();
     if request.kind == RangeKind::Quarantine {
@@ -175,7 +176,7 @@ pub(super) fn readable_keys(request: &ReadRange) -> StoreRange {
     keys
 }
 
-/// Fails if this node may lack rows, and the caller would take those for never written.
+/// Fails if this node may be missing rows that the caller would assume were never written.
 pub(super) fn check_complete(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
@@ -183,9 +184,9 @@ pub(super) fn check_complete(
 ) -> Result<(), PageRejection> {
     let bucket = ScanRules::for_request(cx, request).bucket;
     let rejection = match &request.kind {
-        // These callers want whatever the disk has.
+        // These callers tolerate missing records.
         RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
-        // The reply is a receipt. A missing record is merely not confirmed.
+        // The reply only confirms the records that are present, so missing ones are harmless.
         RangeKind::Digest { .. } => (!cx.may_acknowledge()).then_some(PageRejection::Incomplete),
         _ if !cx.replica.counts_for_reads() => Some(PageRejection::Incomplete),
         RangeKind::Keys { .. } | RangeKind::Records { .. } | RangeKind::Items { .. }
@@ -201,7 +202,7 @@ pub(super) fn check_complete(
             (!sources.indexes.is_built(*id)).then_some(PageRejection::IndexBuilding)
         }
         RangeKind::Changes(log) => {
-            // A consumer that begins, or is told to resync, needs a listing too.
+            // A consumer that starts or must resync needs a snapshot of the records, not just the log.
             let follows = log
                 .after
                 .is_some_and(|after| sources.logs.is_complete_after(log.interest.bucket, after));
@@ -213,7 +214,7 @@ pub(super) fn check_complete(
     rejection.map_or(Ok(()), Err)
 }
 
-/// True if the store has lost a block with some of these tokens, in this bucket or else in any.
+/// True if the store has lost a block that overlaps `tokens`, in `bucket` or, if `None`, in any bucket.
 pub(super) fn has_gap(cx: &Cx<'_>, bucket: Option<BucketId>, tokens: &RangeInclusive<u64>) -> bool {
     let mut gaps = cx.cluster.gaps.iter();
     gaps.any(|gap| {
@@ -222,7 +223,7 @@ pub(super) fn has_gap(cx: &Cx<'_>, bucket: Option<BucketId>, tokens: &RangeInclu
     })
 }
 
-/// Returns what this node may lack in the range of a transfer.
+/// Returns the parts of a transfer's range in which this node may be missing records.
 pub(super) fn missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
     if !GAP_REPORTS.is_open(cx.cluster.version()) {
         return MissingRanges::default();
@@ -239,7 +240,7 @@ fn uses_consensus(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.consensus_bucket(key.bucket).is_some()
 }
 
-/// Returns the annex of a page, with the facts that must be older than its rows.
+/// Returns the page's extra metadata, with the fields that must be captured before the rows are scanned.
 pub(super) fn page_metadata(
     cx: &Cx<'_>,
     sources: PageSources<'_>,
@@ -251,7 +252,7 @@ pub(super) fn page_metadata(
         | RangeKind::Items { .. }
         | RangeKind::Index(_)
         | RangeKind::Quarantine => None,
-        // Whatever the rows miss is in the log after this head.
+        // Capture the log head first, so that any change that the scan misses comes after it in the log.
         RangeKind::Changes(log) => Some(PageExtra::Log(log_page::empty_at_head(
             cx,
             sources.logs,
@@ -265,7 +266,7 @@ pub(super) fn page_metadata(
             bytes: 0,
             unreadable_range: None,
         }),
-        // With a later GC epoch, a row could bring back a value whose tombstone is collected during the scan.
+        // Capture the GC epochs first, or a row could resurrect a value whose tombstone is purged mid-scan.
         RangeKind::Transfer { .. } => {
             let tokens = request.keys.tokens();
             let gc_epochs = (slot_of(*tokens.start())..=slot_of(*tokens.end()))
@@ -281,12 +282,12 @@ pub(super) fn page_metadata(
     })
 }
 
-/// Turns pairs of the store into the rows of one kind.
+/// Converts the store's key-value pairs to the rows of one kind of range read.
 #[derive(Debug)]
 pub(super) struct RowBuilder<'a> {
     kind: &'a RangeKind,
     receiver: NodeId,
-    /// Made when it is first needed, because that derives a secret.
+    /// Created lazily, because that requires a key derivation.
     hasher: Option<RecordHasher>,
 }
 
@@ -299,7 +300,7 @@ impl<'a> RowBuilder<'a> {
         }
     }
 
-    /// Returns the row of a pair; `None` if the page leaves it out.
+    /// Returns the row for a key-value pair; `None` if the page excludes it.
     pub(super) fn build_row(
         &mut self,
         cx: &mut Cx<'_>,
@@ -335,7 +336,7 @@ impl<'a> RowBuilder<'a> {
                 row.digest = Some(state_digest(&key, held.version_set()));
             }
             RangeKind::Inspection => {
-                // The cache would hide damage on the disk.
+                // Bypass the cache, which would hide corruption on the disk.
                 let key = record_key()?;
                 let held = LocalRecord::decode(&key, value);
                 row.is_suspect =
@@ -361,17 +362,17 @@ impl<'a> RowBuilder<'a> {
                 let has_moved =
                     cx.cluster.is_owned_here(&key) && !cx.cluster.is_owned_by(self.receiver, &key);
                 row.digest = Some(self.hasher(cx).hash_without_vote(store_key, value));
-                // Only the hash goes into the annex, so the row needs no key.
+                // Only the hash is sent, in `PageExtra::Digest`, so the row needs no key.
                 return has_moved.then_some(row);
             }
             RangeKind::Quarantine => row.record = value.clone(),
         }
-        // A slice would keep the store's buffer in memory, values included.
+        // Copy the key: a slice would keep the store's whole buffer in memory, values included.
         row.key = Bytes::copy_from_slice(store_key);
         Some(row)
     }
 
-    /// True if the receiver gets this record. It gets a damaged one from the other replicas.
+    /// True if the record is sent to the receiver. A corrupt record is left for other replicas to send.
     fn may_transfer(
         &self,
         cx: &mut Cx<'_>,
@@ -387,11 +388,11 @@ impl<'a> RowBuilder<'a> {
             return false;
         }
         if !format::is_intact(key, value) {
-            // The read finds the damage, and starts the recovery.
+            // Submit a read, which detects the corruption and starts the recovery.
             cx.submit_for(Caller::Nobody, key, Job::Read);
             return false;
         }
-        // The range has all buckets, also those that must not leave this site.
+        // The token range spans all buckets, including those that must not leave this site.
         !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.is_owned_by(self.receiver, key)
     }
 
@@ -401,7 +402,7 @@ impl<'a> RowBuilder<'a> {
     }
 }
 
-/// Returns the key of a record, if a listing of this bucket and prefix has it.
+/// Returns a record's key if it matches the listing's bucket and prefix.
 fn listed_key(store_key: &Bytes, bucket: BucketId, prefix: &[u8]) -> Option<RecordKey> {
     RecordKey::parse(store_key)
         .filter(|key| key.bucket == bucket && key.parts().0.starts_with(prefix))
@@ -425,8 +426,8 @@ fn comparable_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes, with_record: bool
 /// Returns a row with the digest of an item; `None` if this copy would not count in a get.
 fn trusted_digest_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
     let is_strong = uses_consensus(cx, key);
-    // A scan sees a write before the node hears that it is complete. Until then, this node answers gets with
-    // the older state, so a later get could go back behind this row.
+    // A scan can see a write before its completion reaches the node. Until then, gets return the older state,
+    // so trusting this row would break monotonic reads.
     if cx.replica.has_write_in_flight(key) {
         return None;
     }

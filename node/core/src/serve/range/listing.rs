@@ -3,13 +3,13 @@
 //! Each round asks the owners of some neighbouring partitions. The records of each key are merged as in a
 //! read, so a key is listed if a read with that quorum would find it.
 //!
-//! A page ends at its limit, at its time, or after many deleted and expired keys. So it may be empty.
+//! A page ends at its key limit or time limit, or after many deleted and expired keys, so it may be empty.
 //!
-//! A damaged copy does not count towards the quorum. A key with too few sound copies is listed
-//! without a digest: only a read can tell whether it exists, and a backup must not miss it.
+//! A corrupt copy does not count towards the quorum. A key with too few intact copies is listed without a
+//! digest: only a read can tell whether it exists, and a backup must not miss it.
 //!
-//! A listing *with values* asks only a quorum: one owner for its records, the others for digests. It merges
-//! nothing. A key has values only if its copies agree; the client reads the others, which repairs them.
+//! A listing *with values* contacts only a quorum: one owner for records, the others for digests. It merges
+//! nothing. A key has values only if its copies agree; the client gets the other keys, which repairs them.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ use crate::{
     },
 };
 
-/// The most nodes that one round asks. A small cluster lists a page in one round.
+/// The maximum number of nodes contacted per round. A small cluster lists a page in one round.
 const NODES_PER_ROUND_MAX: usize = 8;
 
 /// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
@@ -83,11 +83,11 @@ pub(crate) struct ListingOp {
     origin: Origin,
     request: KeysRequest,
     bucket: Bucket,
-    /// All keys up to this one are passed. With an empty key, it stands before the records of its token.
+    /// The last key processed. An empty key denotes the position before all records of its token.
     position: RecordKey,
     /// The last token of this round's partitions.
     round_last_token: u64,
-    /// The distinct read quorums of those partitions.
+    /// The distinct read quorums of this round's partitions.
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
@@ -96,7 +96,7 @@ pub(crate) struct ListingOp {
     items: Vec<KeyItem>,
     /// The bytes of the items in `items`, in a listing with values.
     item_bytes: usize,
-    /// How many deleted and expired keys the page has passed.
+    /// How many deleted and expired keys the page has skipped.
     dead_keys: usize,
     /// After this instant, the page is returned even if it is not full.
     soft_deadline: Instant,
@@ -146,7 +146,7 @@ impl ListingOp {
             .partition_quorum(&self.bucket.info, partition, threshold)
     }
 
-    /// Asks for as many of the next partitions as have at most `NODES_PER_ROUND_MAX` owners together.
+    /// Requests the next partitions, as many as fit within `NODES_PER_ROUND_MAX` distinct owners.
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
         let first = partitions.of(Token::new(self.position.token));
@@ -182,7 +182,7 @@ impl ListingOp {
         self.request.last_token.unwrap_or(u64::MAX)
     }
 
-    /// Returns this round's request. Only a source sends values, if the client wants any.
+    /// Returns this round's request. In a listing with values, only a node with `is_source` sends them.
     fn rows_request(&self, is_source: bool) -> ReadRange {
         let bucket = self.bucket.id;
         let prefix = self.request.prefix.clone();
@@ -197,7 +197,7 @@ impl ListingOp {
         };
         let keys =
             StoreRange::through_token(successor(&self.position.store_key()), self.round_last_token);
-        // More dead keys are likely to follow those so far, so the rounds grow with them.
+        // Request extra rows for the deleted keys seen so far, because more are likely to follow.
         ReadRange::new(kind, keys, self.request.limit as usize + self.dead_keys)
     }
 
@@ -217,7 +217,7 @@ impl ListingOp {
         }
     }
 
-    /// Asks all owners that this round has not asked. Each may have to stand in for a source.
+    /// Sends the request to the remaining owners, including values in case the first source has failed.
     fn call_remaining_owners(&mut self, cx: &mut Cx<'_>) {
         let owners = self.quorums.iter().flat_map(Quorum::voters);
         let owners: BTreeSet<NodeId> = owners
@@ -271,7 +271,7 @@ impl ListingOp {
             }
             None => RecordKey::new(self.round_last_token + 1, self.bucket.id, Bytes::new()),
         };
-        // The records of each round count as the request's memory until the reply.
+        // End the page if values were fetched, since they count against the memory limit until the reply.
         let holds_records = self.request.values && pages.values().any(|page| !page.rows.is_empty());
         // Without the deadline, a bucket with few keys in many partitions could time out on every attempt.
         if holds_records || self.soft_deadline <= cx.now.mono {
@@ -281,7 +281,7 @@ impl ListingOp {
         self.wait()
     }
 
-    /// Passes a key, and lists it unless it certainly has no value.
+    /// Advances past a key, and lists it unless it certainly has no value.
     fn list_key_if_live(
         &mut self,
         cx: &Cx<'_>,
@@ -292,7 +292,7 @@ impl ListingOp {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let mut merged = VersionSet::default();
         let mut corrupt = Nodes::new();
-        // A copy on another node is left over from an earlier ring.
+        // Ignore copies on non-owners, which are left over from an earlier ring.
         for (node, row) in copies.iter().filter(|(node, _)| quorum.has_voter(*node)) {
             match format::decode(&key, &row.record) {
                 Ok(record) => {
@@ -325,7 +325,7 @@ impl ListingOp {
         self.position = key;
     }
 
-    /// Passes a key, and lists it unless its owners agree that it has no value.
+    /// Advances past a key, and lists it unless its owners agree that it has no value.
     fn list_with_values(
         &mut self,
         cx: &Cx<'_>,
@@ -337,7 +337,7 @@ impl ListingOp {
             cx,
             cx.cluster.ring.partitions().of(Token::new(record.token)),
         );
-        // A copy on another node is left over from an earlier ring.
+        // Ignore copies on non-owners, which are left over from an earlier ring.
         let copies = copies.iter().filter(|(node, _)| quorum.has_voter(*node));
         let copies: Vec<_> = copies.copied().collect();
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
@@ -349,7 +349,7 @@ impl ListingOp {
         let got = (is_everywhere && is_decided)
             .then(|| result_if_copies_agree(cx, &self.bucket, &record, &copies))
             .flatten()
-            // Backups rely on complete values, so they must read such a document with a get.
+            // Omit a document whose conflicts were truncated, so that a backup fetches it whole with a get.
             .filter(|got| {
                 got.siblings
                     .iter()
@@ -446,7 +446,7 @@ impl Operation for ListingOp {
                     }
                     self.pages.record(node, page);
                 }
-                // A node that refuses counts as silent, and is asked again.
+                // A rejection is treated as no response, so the request is resent later.
                 Some((_, Err(rejection))) => {
                     self.saw_gap |= rejection == PageRejection::Gap;
                     self.call_remaining_owners(cx);

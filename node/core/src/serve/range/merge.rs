@@ -1,7 +1,7 @@
-//! Lines up the pages that several nodes have sent for one range.
+//! Merges the pages that several nodes have sent for one range.
 //!
-//! Each node stops where its own limits say. Beyond the nearest stop, a key that a page lacks may be absent
-//! or merely unread. So only the rows up to there count. Cassandra calls this short read protection.
+//! Each node stops at its own limits. Beyond the earliest stop, a key missing from a page may be absent or
+//! merely unread, so only the rows up to that point count. Cassandra calls this short read protection.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -22,7 +22,7 @@ pub(crate) type RowCopies<'a> = [(NodeId, &'a Row)];
 /// The rows in the part of a range that all pages cover.
 #[derive(Debug)]
 pub(crate) struct MergedPages<'a> {
-    /// The last store key of that part; `None` if it is the whole range.
+    /// The last store key that all pages cover; `None` if they cover the whole range.
     pub(crate) last_key: Option<Bytes>,
     /// The rows in order, each with its sender.
     pub(crate) rows: Vec<(NodeId, &'a Row)>,
@@ -57,7 +57,7 @@ impl<'a> MergedPages<'a> {
     }
 }
 
-/// Returns what a get would answer, if the copies of a record prove it.
+/// Returns the result that a get would have, if the copies agree; `None` if a real get is needed.
 pub(super) fn result_if_copies_agree(
     cx: &Cx<'_>,
     bucket: &Bucket,
@@ -69,7 +69,7 @@ pub(super) fn result_if_copies_agree(
     if copies.iter().any(|(_, row)| row.digest != Some(digest)) {
         return None;
     }
-    // During a ring change, a get first brings its result to both rings, so that no later one misses it.
+    // During a ring change, the result must be in both rings, or a later read could miss it.
     if cx.cluster.second_ring.is_some() {
         let scope = SiteScope::local(cx.cluster.me);
         let holders = cx.cluster.joint_quorum(key, Threshold::Half, scope);
@@ -86,7 +86,7 @@ pub(super) fn result_if_copies_agree(
     if !bucket.rules().uses_consensus() {
         return quorum_read::to_get_reply(cx, key, &state).ok();
     }
-    // The owners must agree on the end of a strong value before anybody sees it.
+    // An expired strong value needs a real get, because the owners must agree on its deletion first.
     let now_ms = cx.time_for_expiry(&state)?;
     let is_current = state.expires_at_ms().is_none_or(|at| now_ms < at);
     is_current.then(|| strong::to_get_reply(cx, key, &state, 0, 0))

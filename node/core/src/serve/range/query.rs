@@ -1,11 +1,11 @@
 //! The coordinator of a query: fills one page, in rounds.
 //!
-//! Each round asks a read quorum of the owners for their first rows in the range that is left. The rows up to
-//! the nearest stop are the *candidates*. An item on which all owners agree is taken from their rows. Every
-//! other candidate is read with a get.
+//! Each round requests the first rows of the remaining range from a read quorum. The rows in the part that
+//! all responses cover are the *candidates*. An item on which the responses agree is taken from their rows.
+//! Every other candidate is read with a get.
 //!
-//! A page ends at its limit, its size, its number of examined rows or its time. It may be empty: only a
-//! missing cursor means the end. A page is no snapshot.
+//! A page ends at its limit on items, bytes, examined rows or time. It may be empty: only a missing cursor
+//! marks the end of the results. A page is not a snapshot.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -43,17 +43,17 @@ use crate::{
     storage::{RecordKey, gap::CORRUPTION_ADVICE, index},
 };
 
-/// The most gets that one query runs at once.
+/// The maximum number of concurrent gets per query.
 const READS_MAX: usize = 32;
 
-/// A row that counts.
+/// A row that an owner has returned, and that may become an item of the page.
 #[derive(Debug)]
 struct Candidate {
     store_key: Bytes,
     record: RecordKey,
     /// The owners that have sent the row.
     holders: Nodes,
-    /// What a get answers, once that is known.
+    /// The result of reading the record, once it is known.
     read_result: Option<Result<GetReply, ErrorBody>>,
 }
 
@@ -68,23 +68,23 @@ pub(crate) struct QueryOp {
     /// The distinct quorums of the partitions that the query reads.
     quorums: BTreeSet<Quorum>,
     pages: Gather<ReadRange, RangePage>,
-    /// Why nodes have refused in this round. They stay pending, and are asked again.
+    /// The rejections in this round. Their senders stay pending, and are retried.
     rejections: LiteMap<NodeId, PageRejection>,
     /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
     candidates: VecDeque<Candidate>,
-    /// The candidates below this number need no further get.
+    /// The sequence number of the first candidate that may still need a get.
     next_to_read: usize,
     /// How many gets the query has started.
     read_count: u64,
-    /// The nearest stop of this round; `None` if the range is over after its candidates.
+    /// The last key that all of this round's responses cover; `None` if they reach the end of the range.
     round_last_key: Option<Bytes>,
     /// The last store key that was examined.
     last_examined: Option<Bytes>,
     page: QueryReply,
     page_bytes: usize,
-    /// The bytes of all examined values. They count as the request's until the page is answered.
+    /// The bytes of all examined values, which count against the memory limit until the reply.
     examined_bytes: usize,
-    /// The hits in the page, if it is of an index.
+    /// For an index query, the records already in the page, to avoid duplicates.
     hits: BTreeSet<RecordKey>,
     /// The entries of an index that were found stale, by the node that has sent them.
     stale_entries: LiteMap<NodeId, Vec<Bytes>>,
@@ -94,7 +94,7 @@ pub(crate) struct QueryOp {
 }
 
 impl QueryOp {
-    /// Starts a query. Fails if it is invalid, or too few owners are within reach.
+    /// Starts a query. Fails if it is invalid, or too few owners are reachable.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -129,7 +129,7 @@ impl QueryOp {
         Ok(op)
     }
 
-    /// Starts to fill up a page of a collection that [is short](is_page_underfilled), from its cursor on.
+    /// Continues an [underfilled](is_page_underfilled) page of a collection from its cursor.
     pub(crate) fn resume_short_page(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -150,7 +150,7 @@ impl QueryOp {
         Ok(op)
     }
 
-    /// Asks enough owners for the next rows: of an index, all of them.
+    /// Requests the next rows from a quorum of the owners, or from all owners for an index.
     fn begin_round(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.pages.restart();
         self.rejections.clear();
@@ -210,7 +210,7 @@ impl QueryOp {
         self.quorums.iter().flat_map(Quorum::voters).collect()
     }
 
-    /// Returns the owners within reach that this round has not asked, the best first.
+    /// Returns the reachable owners not yet contacted in this round, in order of preference.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.voters().into_iter();
         let uncalled: Nodes = voters
@@ -219,7 +219,7 @@ impl QueryOp {
         cx.reachable_by_latency(&uncalled)
     }
 
-    /// Asks owners in place of one that is slow or refuses. That may be the one that should send the values.
+    /// Contacts more owners after a timeout or rejection. Requests values too, in case their source failed.
     fn hedge(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
         self.pages
             .call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
@@ -252,7 +252,7 @@ impl QueryOp {
         rejection: PageRejection,
     ) -> Result<(), ErrorBody> {
         self.rejections.insert(from, rejection);
-        // A build takes longer than a request may wait.
+        // Fail fast if the quorum depends on an index build, which takes longer than a request may wait.
         let is_lost = |node| self.is_building_index(node) || !self.may_respond(cx, node);
         if self.is_building_index(from)
             && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost))
@@ -287,7 +287,7 @@ impl QueryOp {
         Ok(())
     }
 
-    /// A page that has made progress is returned early.
+    /// Returns the deadline, which is earlier once there is a partial page to return.
     const fn effective_deadline(&self) -> Instant {
         if self.last_examined.is_some() {
             self.soft_deadline
@@ -307,7 +307,7 @@ impl QueryOp {
             let Some(record) = self.plan.record_key_of_row(store_key) else {
                 continue;
             };
-            // An entry on another node is left over from an earlier ring.
+            // Ignore entries on non-owners, which are left over from an earlier ring.
             let holders = copies.iter().map(|(node, _)| *node);
             let holders: Nodes = holders
                 .filter(|node| cx.cluster.is_owned_by(*node, &record))
@@ -328,7 +328,7 @@ impl QueryOp {
         self.round_last_key = merged.last_key;
     }
 
-    /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
+    /// Moves the candidates that have been read into the page, in order. Then replies, or fetches more.
     fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
         while let Some(candidate) = self
             .candidates
@@ -352,7 +352,7 @@ impl QueryOp {
             return Ok(self.reply_with_page(cx));
         };
         self.plan.remaining.advance_past(stop, self.plan.order);
-        // The round was too short, because of tombstones or differences. More of those are likely.
+        // Tombstones or differing replicas left the page unfilled. Expect more, and double the round size.
         let left = cx.limits.query_records_max - self.page.examined as usize;
         self.rows_max = (2 * self.rows_max).min(cx.limits.query_fetch_max).min(left);
         self.begin_round(cx)?;
@@ -412,7 +412,7 @@ impl QueryOp {
     /// Starts gets for the next candidates that need one.
     fn read_candidates(&mut self, cx: &mut Cx<'_>) {
         let first = self.page.examined as usize;
-        // Answers wait in memory for those before them, so the gets must not run far ahead.
+        // Limit the read-ahead, because results are buffered until all earlier ones have arrived.
         let window = self.candidates.iter().zip(first..).take(READS_MAX);
         for (candidate, number) in window.skip(self.next_to_read.saturating_sub(first)) {
             self.next_to_read = number + 1;
@@ -478,7 +478,7 @@ impl QueryOp {
         cx.finish(self.origin, Response::Query(page))
     }
 
-    /// Returns the error for a round that has too few answers.
+    /// Returns the error for a round that has too few responses.
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let bucket = &self.plan.bucket.info.name;
         if !self.candidates.is_empty() {
@@ -514,7 +514,7 @@ impl QueryOp {
                 "index {name:?} of bucket {bucket:?} is not built yet ({errors}). Wait for it with \
                  `quorate index wait {bucket} {name}`"
             );
-            // An index is not rebuilt while its bucket has a gap.
+            // The build may be blocked by a gap: a range of the bucket that was lost to corruption.
             if cx
                 .cluster
                 .gaps
@@ -554,7 +554,7 @@ impl QueryOp {
             Input::Timeout => self.on_timeout(cx)?,
             Input::ConfigChanged => {
                 self.plan.check_not_dropped(cx)?;
-                // Candidates that are chosen stay valid. Otherwise the new owners are asked.
+                // Existing candidates stay valid. If there are none, restart the round with the new owners.
                 if self.candidates.is_empty() {
                     self.begin_round(cx)?;
                 }
@@ -570,7 +570,7 @@ impl Operation for QueryOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match self.try_step(cx, input) {
             Ok(flow) => flow,
-            // The client gets the page so far. The next page meets the error, if it lasts.
+            // Return the partial page. If the error persists, the next request will report it.
             Err(_) if self.last_examined.is_some() => self.reply_with_page(cx),
             Err(error) => cx.fail(self.origin, error),
         }
@@ -587,7 +587,7 @@ impl Operation for QueryOp {
 
 /// Deletes the index entries that a query has found stale, unless this node's own records have their terms.
 pub(crate) fn delete_stale_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
-    // The next query finds again what is left, so this work need not take much room.
+    // Handle only a few, to spare the replica's job queue. The next query reports the remainder again.
     for entry in entries
         .into_iter()
         .take(cx.limits.replica_keys_max / 64 + 1)
@@ -598,8 +598,8 @@ pub(crate) fn delete_stale_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
     }
 }
 
-/// Hashes what a waiter compares. The dot of a strong item changes without a write.
-/// Versions repeat in another cluster, but bucket ids do not.
+/// Hashes an item for a long poll's change detection. A strong item uses its version, because its dot can
+/// change without a write. The bucket id is included because versions repeat across clusters.
 fn hash_item_state(item: &QueryItem, record: &RecordKey) -> u64 {
     let dots = || listing_digest(&item.siblings);
     let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));

@@ -25,9 +25,9 @@ use crate::{
 /// A range of sort keys or terms.
 #[derive(Debug, Default)]
 struct Interval {
-    /// Included.
+    /// The inclusive lower bound.
     low: Bytes,
-    /// Excluded; `None` for no end.
+    /// The exclusive upper bound; `None` if unbounded.
     high: Option<Bytes>,
 }
 
@@ -65,17 +65,17 @@ impl Interval {
     }
 }
 
-/// What the rows of a query are.
+/// The source of a query's rows.
 #[derive(Debug)]
 pub(super) enum RowSource {
-    /// The items of a collection, which this key with an empty sort key names.
+    /// The items of a collection, identified by its record key with an empty sort key.
     Items(RecordKey),
     /// The entries of an index.
     Index(IndexInfo),
 }
 
 impl RowSource {
-    /// Returns the bytes with which the store keys of all rows begin.
+    /// Returns the common prefix of the rows' store keys.
     fn prefix(&self) -> Bytes {
         match self {
             Self::Items(collection) => collection.store_key(),
@@ -84,7 +84,7 @@ impl RowSource {
     }
 }
 
-/// A valid query, and the part of its range that is left.
+/// A validated query, and the remaining part of its range.
 #[derive(Debug)]
 pub(super) struct QueryPlan {
     pub(super) bucket: Bucket,
@@ -93,7 +93,7 @@ pub(super) struct QueryPlan {
     pub(super) order: ScanOrder,
     pub(super) limit: usize,
     interval: Interval,
-    /// The store keys of the whole query, those that were left when this page began, and those left now.
+    /// The store keys of the whole query. `page_range` starts at this page, and `remaining` at the next row.
     full_range: StoreRange,
     page_range: StoreRange,
     pub(super) remaining: StoreRange,
@@ -132,7 +132,7 @@ impl QueryPlan {
             }
         };
         let mut rules = get::read_rules(cx, &bucket, request.r, None)?;
-        // Fallbacks have only recent writes, so their answers say nothing about a range.
+        // Fallbacks hold only recent writes, so they cannot serve a range.
         rules.sloppy = false;
         let order = if request.reverse {
             ScanOrder::Descending
@@ -188,7 +188,7 @@ impl QueryPlan {
 
     /// Fails if the bucket or the index has been dropped since the query began.
     pub(super) fn check_not_dropped(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
-        // After a swap, the query goes on in the contents in which it began.
+        // After a bulk load's swap, the query continues in the bucket generation in which it began.
         let catalogue = &cx.cluster.catalogue;
         let now = catalogue.find(
             catalogue
@@ -206,7 +206,7 @@ impl QueryPlan {
         Ok(())
     }
 
-    /// Returns the cursor for what follows a row.
+    /// Returns the cursor that resumes after a row.
     pub(super) fn cursor_after(&self, store_key: &[u8]) -> Bytes {
         let position = store_key
             .get(self.source.prefix().len()..)
@@ -214,7 +214,7 @@ impl QueryPlan {
         CursorScope::Query(&self.full_range, self.order).encode_cursor(position)
     }
 
-    /// Returns the record that a row stands for; `None` if the row was not asked for.
+    /// Returns the key of the record to which a row refers; `None` if the row is outside the requested range.
     pub(super) fn record_key_of_row(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
             _ if !self.remaining.contains(store_key) => None,
@@ -273,9 +273,9 @@ impl QueryPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RowMatch {
     Hit,
-    /// The record is not for this page.
+    /// The record is deleted, out of range, or belongs to another page.
     Skip,
-    /// No live value has the term of the entry.
+    /// The index entry is outdated: no live value has its term.
     Stale,
 }
 
@@ -309,7 +309,7 @@ fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, Erro
             ))
         })
     })?;
-    // No range reaches the entries of skipped values.
+    // Exclude the entries of values that could not be indexed, which sort last.
     Ok(Interval {
         low: low.min(skipped.clone()),
         high: high.into_iter().chain([skipped]).min(),

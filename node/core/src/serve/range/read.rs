@@ -1,7 +1,7 @@
 //! Fills one page from this node's store.
 //!
-//! Most pages take one scan. A feed's page begins with a scan of the log. A listing scans on while its
-//! prefix leaves the page short. An inspection skips what the store cannot read, and scans again.
+//! Most pages take one scan. A feed's page begins with a scan of the log. A listing continues scanning while
+//! too few keys match its prefix. An inspection (`verify`) skips unreadable ranges, and scans again.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -36,7 +36,7 @@ pub(super) struct PageRead {
     is_reading_log: bool,
     scanned_records: usize,
     scanned_bytes: usize,
-    /// How many Merkle leaves are skipped if the next scan fails.
+    /// How far to skip ahead if the next scan fails, in token ranges of one Merkle leaf.
     leaves_to_skip: u32,
     page: RangePage,
 }
@@ -102,7 +102,7 @@ impl PageRead {
         Ok(None)
     }
 
-    /// Adds the rows of the first pairs, while there is room. Returns the number of those pairs.
+    /// Converts scanned pairs to rows until the page is full. Returns the number of pairs consumed.
     fn add_rows(&mut self, cx: &mut Cx<'_>, pairs: &[(Bytes, Bytes)]) -> usize {
         let mut builder = RowBuilder::new(&self.request.kind, self.receiver);
         let mut page_bytes = self.page.bytes();
@@ -124,7 +124,7 @@ impl PageRead {
         self.page.rows.len() < self.rules.rows_max && page_bytes < PAGE_BYTES
     }
 
-    /// True if another scan would not outlast the caller's timeout.
+    /// True if another scan is within the budget that keeps the read below the caller's timeout.
     fn has_time_for_scan(&self, cx: &Cx<'_>) -> bool {
         self.rules.scans_until_full
             && self.scanned_records < cx.limits.listing_records_max
@@ -141,13 +141,13 @@ impl PageRead {
             reverse: self.request.order == ScanOrder::Descending,
             only_bucket: rules.bucket,
             is_urgent: rules.is_urgent,
-            // A deleted key at which the store stops becomes a row that proves nothing, so a get decides.
+            // If the store stops at a deleted key, that key becomes an inconclusive row, resolved by a get.
             delete_markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),
         };
         (!self.remaining.is_empty()).then_some((rules.table, bounds))
     }
 
-    /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
+    /// Skips an unreadable range in doubling steps, for an inspection. Other kinds of read are rejected.
     fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
         let Some(PageExtra::Inspection {
             unreadable_range: unlisted,
@@ -169,7 +169,7 @@ impl PageRead {
         Ok(self.next_row_scan(cx))
     }
 
-    /// Returns the page, with those parts of its annex that are known only now.
+    /// Returns the page, after filling in the metadata that depends on the scan.
     pub(super) fn finish(mut self, cx: &mut Cx<'_>) -> RangePage {
         match &mut self.page.extra {
             Some(PageExtra::Inspection {

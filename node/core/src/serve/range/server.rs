@@ -1,8 +1,7 @@
 //! Serves the pages of all range reads.
 //!
-//! A scan may be slow. Meanwhile a ring change may take its records away, and a row that is missing would
-//! look as if it had never been written. So the epoch fence, which the node checks when a request arrives,
-//! is checked again after each scan.
+//! During a slow scan, a ring change may move records away, and the missing rows would look as if they had
+//! never been written. So the request's epoch, which is checked on arrival, is checked again after each scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +23,7 @@ use crate::{
     storage::{Command, IoId, ScanResult},
 };
 
-/// Who has asked for a page, and in which ring epoch.
+/// The sender, id and ring epoch of a range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageCaller {
     pub(crate) from: NodeId,
@@ -36,7 +35,7 @@ pub(crate) struct PageCaller {
 #[derive(Debug, Default)]
 pub(crate) struct RangeServer {
     reads: BTreeMap<IoId, (PageCaller, PageRead)>,
-    /// The callers of `reads`.
+    /// The requests in `reads` by pool, for concurrency limits and deduplication.
     pools: LiteMap<ReadPool, BTreeSet<PageCaller>>,
 }
 
@@ -46,7 +45,7 @@ impl RangeServer {
         self.pools.get(&pool).map_or(0, BTreeSet::len)
     }
 
-    /// Begins to read a page, or refuses it.
+    /// Begins to read a page, or rejects the request.
     pub(crate) fn serve(
         &mut self,
         cx: &mut Cx<'_>,
@@ -57,7 +56,7 @@ impl RangeServer {
     ) {
         let rules = ScanRules::for_request(cx, &request);
         let callers = self.pools.entry(rules.pool).or_default();
-        // A caller repeats its request if the scan is slow. A second scan would slow it further.
+        // Ignore a resent request whose scan is still running. A second scan would slow it further.
         if callers.contains(&caller) {
             return;
         }
@@ -125,7 +124,7 @@ impl RangeServer {
                 .insert(caller);
             self.reads.insert(io_id, (caller, read));
         } else if next.is_ok() && matches!(read.request.kind, RangeKind::Digest { .. }) {
-            // The caller deletes the records that a digest confirms.
+            // The caller deletes the records that a digest confirms, so they must be durable here first.
             let tokens = read.request.keys.tokens();
             let receipt = PendingDigest {
                 to: caller.from,
@@ -152,7 +151,7 @@ impl RangeServer {
     }
 }
 
-/// Sends a digest, or refuses it if the ring has changed or this node's copies no longer count.
+/// Sends a digest, or a rejection if the ring has changed or this node's copies no longer count.
 pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: PendingDigest) {
     let PendingDigest { to, id, .. } = receipt;
     if !receipt.fence.admits(&cx.cluster.config, receipt.epoch) {

@@ -15,7 +15,7 @@ use crate::{
     storage::{RecordKey, format},
 };
 
-/// Handles a proposer's request. A node that may not vote yet stays silent, so that the proposer asks again.
+/// Handles a proposer's request. A node that may not vote yet does not respond, so the proposer retries.
 pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
     let (record_key, round, job) = match request {
         StrongRequest::Prepare { key, round } => (key, Some(round), Job::Promise(round)),

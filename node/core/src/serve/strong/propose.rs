@@ -4,7 +4,7 @@
 //! arrive meanwhile are applied one after the other and proposed together. If this node made the last
 //! proposal, and no other owner has promised a higher round since, the next one needs no promises.
 //!
-//! A write is answered when a quorum has accepted its result, or a later state of the same round.
+//! A write is acknowledged when a quorum has accepted its result, or a later state of the same round.
 //! If another owner proposes as well, the lower round is lost. Its writes are applied again, after
 //! a random pause that doubles. If the lost proposal has won after all, their operation ids keep
 //! them from taking effect twice.
@@ -55,7 +55,7 @@ use crate::{
 const BACKOFF_MIN: Duration = Duration::from_millis(4);
 const BACKOFF_MAX: Duration = Duration::from_millis(512);
 
-/// A client's write to a strong key that the proposer has not answered yet.
+/// A client's write to a strong key that awaits its response.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     origin: Origin,
@@ -76,9 +76,8 @@ impl PendingWrite {
         }
     }
 
-    /// Records which earlier operations the key's record remembered when this write arrived. A record
-    /// forgets operations oldest first. So while it remembers one of these, it would also remember this
-    /// write, had it been applied.
+    /// Notes the operation ids that the record held when this write arrived. Ids are evicted oldest first, so
+    /// while one of these remains, the absence of this write's id proves that it was not applied.
     fn record_preceding_ops(&mut self, known: &Arc<[u64]>) {
         if self.command.dedup_proof == DedupProof::StateUnchanged {
             self.command.dedup_proof = DedupProof::OpsAtArrival(Arc::clone(known));
@@ -115,7 +114,7 @@ enum ProposalPhase {
 }
 
 impl ProposalPhase {
-    /// Between two proposals: the next one may begin at once.
+    /// The phase between two proposals, in which the next may begin immediately.
     const IDLE: Self = Self::Backoff {
         until: Instant::START,
     };
@@ -128,9 +127,9 @@ impl ProposalPhase {
 /// An acceptor's vote in either phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
-    /// It has promised the round, or accepted the state.
+    /// The acceptor has promised the round, or accepted the state.
     Granted,
-    /// It has promised a higher round.
+    /// The acceptor has promised a higher round.
     Rejected,
 }
 
@@ -149,11 +148,11 @@ pub(crate) struct ProposeOp {
     votes: Gather<StrongRequest, Vote>,
     /// Identifies, by ballot hash, the operations that the key's record remembered at the last proposal.
     recent_ops: Option<Arc<[u64]>>,
-    /// The highest Paxos round that an acceptor has named in a refusal.
+    /// The highest Paxos round that an acceptor has named in a rejection.
     highest_rival_round: Option<Round>,
     /// The growing pause after a lost Paxos round.
     backoff: ResendTimer,
-    /// True if the writes that the local replica applies follow a phase 1 that has asked other sites.
+    /// True if the current proposal follows a Paxos phase 1 that involved other sites.
     has_remote_promises: bool,
     /// The GC epoch when the key's state was read.
     gc_epoch: GcEpoch,
@@ -255,7 +254,7 @@ impl ProposeOp {
     }
 
     /// Starts phase 2: asks all other owners to accept the state that the local replica has proposed.
-    /// The first request has only the `delta`, if there is one. A repetition has the whole state.
+    /// The first request has only the `delta`, if there is one. A resend has the whole state.
     fn send_accepts(&mut self, cx: &mut Cx<'_>, state: &Bytes, delta: Option<&Bytes>) {
         let accept = |record: &Bytes| StrongRequest::Accept {
             key: self.record_key.clone(),
@@ -275,7 +274,7 @@ impl ProposeOp {
         votes.map(|(node, _)| node).collect()
     }
 
-    /// Records a promise, an acceptance or a refusal.
+    /// Records a promise, an acceptance or a rejection.
     fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> Flow {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
@@ -299,13 +298,12 @@ impl ProposeOp {
         self.check_quorum(cx)
     }
 
-    /// Moves on if the current phase has its quorum, and gives up the Paxos round if no quorum is possible.
+    /// Advances if the current phase has its quorum, and abandons the Paxos round if no quorum is possible.
     fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
         let granted = self.owners_with_vote(Vote::Granted);
         let rejected = self.owners_with_vote(Vote::Rejected);
-        // Once an owner has refused, do not wait for owners that are out of reach. A higher round
-        // is more likely to succeed.
+        // After a rejection, do not wait for unreachable owners. A higher round is more likely to succeed.
         let is_lost =
             |node| !rejected.is_empty() && (rejected.contains(&node) || !cx.cluster.reaches(node));
         match &mut self.phase {
@@ -333,7 +331,7 @@ impl ProposeOp {
         self.wait()
     }
 
-    /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
+    /// Responds to the writes of a state that a quorum has accepted, and proposes the waiting writes.
     fn on_quorum_accepted(&mut self, cx: &mut Cx<'_>) -> Flow {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         if let ProposalPhase::Accepting {
@@ -366,11 +364,11 @@ impl ProposeOp {
         self.wait()
     }
 
-    /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
+    /// Abandons the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
         report_paxos_step(cx, PaxosStep::Preempted);
         self.requeue();
-        // The winner needs a round trip to finish. A shorter pause would only make both lose.
+        // The competing proposer needs a round trip to finish. A shorter pause would make both fail.
         let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
         let until =
             cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
@@ -466,7 +464,7 @@ impl ProposeOp {
             }
             OpResult::Done(OpOutcome::Applied { version, number }) => (version, number),
             OpResult::Done(OpOutcome::Rejected(why)) => {
-                // The key has recorded the refusal of such a command, and gives it to every other attempt.
+                // A possible retry's rejection is stored in the key, so all other attempts get it too.
                 return Response::Error(ErrorBody {
                     definite: command.may_run_elsewhere,
                     ..rejection_error(why, command.condition, &key)
@@ -508,7 +506,7 @@ impl ProposeOp {
             time_ms: cx.cluster_time_ms().unwrap_or(0),
             version: Some(number),
             number: counted,
-            // The operation that has chosen this proposer knows of the other attempts.
+            // Set later by the `ForwardOp`, which tracks the other attempts.
             resent: false,
         })
     }
@@ -589,8 +587,8 @@ impl ProposeOp {
                 }
                 self.recent_ops = Some(known);
                 if self.has_remote_promises {
-                    // A neighbour has outbid this node while the promises travelled. If both began again at
-                    // once, each would always do that to the other.
+                    // A nearby proposer started a higher round while the remote promises were in flight. Back
+                    // off, or the two would keep preempting each other.
                     return self.start_backoff(cx);
                 }
                 self.prepare(cx, above)
@@ -611,7 +609,7 @@ impl ProposeOp {
                 }
                 self.wait()
             }
-            // Tombstones were collected after the promises were given, so the promised states may
+            // Tombstones were purged after the promises were given, so the promised states may
             // be outdated.
             JobResult::Rejected(Rejection::StaleGcEpoch) => {
                 self.requeue();
@@ -633,7 +631,7 @@ impl ProposeOp {
             // A job that has started cannot be withdrawn, and ends when the disk has written it.
             *until = now + BACKOFF_MAX;
             if cx.replica.cancel_queued_jobs(&self.record_key, self.handle) {
-                // The disk has not read the record by the first deadline. The others are proposed again.
+                // The disk read missed the earliest deadline. Requeue, so the other writes are retried.
                 self.requeue();
             }
         }
@@ -645,8 +643,8 @@ impl ProposeOp {
         }
         if self.wait() != Flow::Finished && self.votes.back_off_if_due(cx) {
             if !self.owners_with_vote(Vote::Rejected).is_empty() {
-                // An owner has refused this Paxos round, and those that could still complete a quorum
-                // have not answered.
+                // An owner has rejected this Paxos round, and those that could still complete a quorum have
+                // not responded.
                 return self.start_backoff(cx);
             }
             self.votes.resend(cx);
@@ -659,7 +657,7 @@ impl ProposeOp {
         self.quorum = paxos_quorum(cx, &self.record_key);
         if matches!(self.phase, ProposalPhase::Applying { .. }) {
             // The local replica is still applying the writes, so wait for its result. If the Paxos
-            // round has ended meanwhile, the acceptors will refuse that result.
+            // round has ended meanwhile, the acceptors will reject that result.
             return self.wait();
         }
         self.requeue();
@@ -669,7 +667,7 @@ impl ProposeOp {
         self.fail_over(cx, "this node is no longer a replica of the key")
     }
 
-    /// Fails all writes, because the local replica has refused to take part.
+    /// Fails all writes, because the local replica has rejected the Paxos job.
     fn on_local_rejection(&mut self, cx: &mut Cx<'_>, rejection: &Rejection) -> Flow {
         self.requeue();
         let name = rejection.name();

@@ -1,6 +1,6 @@
 //! Reads of strong keys.
 //!
-//! The answer is a state that a quorum of the owners has accepted under one ballot. A majority is asked
+//! The result is a state that a quorum of the owners has accepted under one ballot. A majority is asked
 //! first, and only one owner sends a large value. If the owners differ, because a write is under way or was
 //! abandoned, the reader sends the newest state to the owners that lack it, and they accept it. If one of
 //! them has promised a higher round, or the value has expired, an owner proposes the state again.
@@ -42,7 +42,7 @@ use crate::{
     storage::{RecordKey, format, gap::CORRUPTION_ADVICE},
 };
 
-/// The answer of one owner.
+/// One owner's response to a strong read.
 #[derive(Debug)]
 struct OwnerState {
     /// The ballot of the owner's state. None if the owner has no state for the key.
@@ -80,19 +80,19 @@ pub(crate) struct StrongReadOp {
     bucket: Bucket,
     record_key: RecordKey,
     quorum: Quorum,
-    /// For a feed: the nodes whose logs have named the key. No ballot below theirs is the answer.
+    /// For a feed: the nodes that logged a change of the key. The result's ballot must be at least theirs.
     notifiers: Nodes,
-    /// A record that owners need not send, because this node has it.
+    /// The locally cached record. An owner with an identical record responds with `NotModified`.
     cached: Option<Arc<StoredRecord>>,
     states: Gather<Fetch, OwnerState>,
-    /// The read does not wait for nodes that it has asked before this instant, its latest timeout.
+    /// The time of the last timeout. Requests sent before it are no longer waited for.
     overdue_before: Instant,
     /// True until the first timeout of a round, which is the time to hedge.
     is_before_hedge: bool,
     saw_corruption: bool,
     /// The ballot that the owners are asked to accept, once their states were found to differ.
     repair_ballot: Option<Ballot>,
-    /// The owners that have accepted that ballot.
+    /// The requests to accept `repair_ballot`, and the owners that have accepted it.
     repairs: Gather<StrongRequest, ()>,
     /// The key's GC epoch when the owners were first asked.
     gc_epoch: GcEpoch,
@@ -173,7 +173,7 @@ impl StrongReadOp {
         self.states.call(cx, node, fetch);
     }
 
-    /// Returns the owners within reach that have not been asked.
+    /// Returns the reachable owners that have not been contacted.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
         let uncalled = self
             .quorum
@@ -181,7 +181,7 @@ impl StrongReadOp {
         uncalled.filter(|node| cx.cluster.reaches(*node)).collect()
     }
 
-    /// Asks the remaining owners within reach. False if there are none.
+    /// Sends the request to the remaining reachable owners. False if there are none.
     fn fetch_from_others(&mut self, cx: &mut Cx<'_>) -> bool {
         let others = self.uncalled_owners(cx);
         for node in &others {
@@ -323,7 +323,7 @@ impl StrongReadOp {
         self.wait()
     }
 
-    /// Answers with the state of a chosen ballot.
+    /// Responds with the state of a ballot that a quorum has accepted.
     fn respond(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
         let nothing = VersionSet::new();
         let state = match self.full_record(ballot) {
@@ -337,7 +337,7 @@ impl StrongReadOp {
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
         };
         if state.expires_at_ms().is_some_and(|at| at <= now_ms) {
-            // Write the tombstone before answering, so that no node with a slower clock shows the
+            // Write the tombstone before responding, so that no node with a slower clock shows the
             // value again.
             let version = state.version_number();
             return self.forward_to_proposer(cx, UpdateKind::Expire, version);
@@ -392,7 +392,7 @@ impl StrongReadOp {
         self.check_quorum(cx)
     }
 
-    /// Hands the request over to an owner, which proposes the state again and answers with the result.
+    /// Forwards the request to an owner, which proposes the state again and responds with the result.
     fn forward_to_proposer(
         &self,
         cx: &mut Cx<'_>,
@@ -430,8 +430,8 @@ impl StrongReadOp {
         }
         if std::mem::take(&mut self.is_before_hedge) {
             self.hedge(cx);
-            // During a ring change, all replicas were asked at once, and one may be dead. If the others
-            // differ, waiting for a second timeout could use up the request's time.
+            // During a ring change, all replicas were already contacted, and one may be dead. If the others
+            // differ, waiting for a second timeout could exhaust the request's time.
             if self.quorum.is_joint() {
                 return self.check_quorum(cx);
             }

@@ -1,6 +1,6 @@
-//! Recovers the damaged record of a strong key.
+//! Recovers the corrupt record of a strong key.
 //!
-//! The damaged record has also lost this node's Paxos promise, on which a proposer may still rely.
+//! The corrupt record has also lost this node's Paxos promise, on which a proposer may still rely.
 //! So all other owners first promise a new round, which ends every earlier round. Then the newest
 //! state among them replaces the record.
 
@@ -39,8 +39,7 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Starts a recovery. None if there is no other owner, if one is out of reach, or during a ring
-    /// change.
+    /// Starts a recovery. `None` if there is no other owner, if one is unreachable, or during a ring change.
     pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
         let mut others = cx.cluster.owners(&record_key);
         others.retain(|node| *node != cx.cluster.me);
@@ -109,7 +108,7 @@ impl Operation for RecoveryOp {
                 self.promises.resend_if_due(cx);
                 self.wait()
             }
-            // The time is up, or the promises may be of former owners, or may hold deleted values.
+            // Abandon the attempt: it timed out, or the promises may be from former owners or predate a GC.
             Input::Timeout | Input::ConfigChanged | Input::GcEpochRaised => Flow::Finished,
             Input::Notice(_) | Input::Cancel => self.wait(),
         }
@@ -149,7 +148,7 @@ mod tests {
         let handle = cx.out.new_handle();
         let record_key = record_key(cx.cluster, "lock");
         let record = record(&record_key, VersionSet::new());
-        let mut recover = RecoveryOp::start(cx, handle, record_key).expect("the damage is known");
+        let mut recover = RecoveryOp::start(cx, handle, record_key).expect("the corruption is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
             let id = handle.first_rpc_id().next_round();
             let vote = StrongVote::Promised {

@@ -2,7 +2,7 @@
 //!
 //! Any owner of a key may propose. The owner that proposed last is preferred, because it can
 //! continue its Paxos round and needs only one round trip. A client's write always gets a
-//! [`ForwardOp`], which asks another owner if the first one refuses or is slow. If that first owner
+//! [`ForwardOp`], which asks another owner if the first one rejects it or is slow. If that first owner
 //! is this node, the validated write goes straight to the local proposer.
 //!
 //! If one site has a majority of the owners, they are preferred to all others.
@@ -70,7 +70,7 @@ pub(crate) fn write(
             .owners(&write.record_key)
             .contains(&cx.cluster.me)
     {
-        // The two nodes have different rings. The refusal makes the node with the older ring learn
+        // The two nodes have different rings. The rejection makes the node with the older ring learn
         // the newer ring.
         cx.reject_stale_epoch(node, rpc);
         return Ok(());

@@ -123,7 +123,7 @@ fn explain_waits_for_hints_of_other_members() {
         }
     }
     let Some(Response::Explained(reply)) = fixture.reply(request) else {
-        panic!("all have answered");
+        panic!("all nodes have responded");
     };
     assert_eq!(reply.hints.len(), 2);
 }
@@ -137,7 +137,7 @@ fn discard(fixture: &mut Fixture, count: usize) -> u64 {
 fn maintenance_reply(fixture: &Fixture, request: u64) -> MaintenanceReply {
     match fixture.reply(request) {
         Some(Response::Maintenance(reply)) => reply.clone(),
-        other => panic!("no answer: {other:?}"),
+        other => panic!("no maintenance reply: {other:?}"),
     }
 }
 
@@ -167,7 +167,7 @@ fn single_node_reports_converged_after_scan() {
 }
 
 /// Runs `verify` on a page with a key that all other nodes hold, and this node lacks. `verify` checks a
-/// page several times; `stop` gives the key at which the other nodes' answers end in each check.
+/// page several times; `stop` gives the key at which the other nodes' responses end in each check.
 fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> VerifyPage {
     let request = fixture.request(MaintenanceRequest::Verify { after: None }.with_timeout(8_000));
     for round in 1..=3 {
@@ -189,7 +189,7 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
         fixture.advance_ms(600);
     }
     let MaintenanceReply::Verify(page) = maintenance_reply(fixture, request) else {
-        panic!("the answer to another question")
+        panic!("expected a verify reply")
     };
     *page
 }

@@ -1,4 +1,4 @@
-//! Documents: the read before a patch, and what the answers carry.
+//! Tests documents: the read before a patch, and the responses to writes.
 
 use quorate_wire::UpdateKind;
 
@@ -79,7 +79,7 @@ fn backdated_blind_put_has_the_usual_field_limit() {
     assert!(matches!(fixture.reply(put), Some(Response::Error(_))));
 }
 
-/// The CLI relies on this code to find out whether it may restore.
+/// The CLI relies on this error code to probe whether it may send restore requests.
 #[test]
 fn restore_without_a_bucket_fails_with_unknown_bucket() {
     let mut fixture = with_bucket("document");

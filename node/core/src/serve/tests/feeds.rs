@@ -60,7 +60,7 @@ fn request_page(fixture: &mut Fixture, cursor: &Bytes, wait_ms: u32) -> u64 {
     }))
 }
 
-/// The peers that were asked name nothing.
+/// Makes the contacted peers respond with no changes.
 fn respond_empty(fixture: &mut Fixture) {
     for read in fixture.take_range_reads() {
         fixture.send_page(&read, Ok(peer_page(read.to, Vec::new())));
@@ -133,7 +133,7 @@ fn feed_cursor_does_not_pass_key_whose_read_failed() {
 fn feed_page_needs_majority_of_logs() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 0);
-    // The page of n3 is of another data directory than the cursor's.
+    // n3 responds with a data directory that does not match the cursor's.
     for read in fixture.take_range_reads() {
         fixture.send_page(&read, Ok(peer_page(node(2), Vec::new())));
     }

@@ -1,4 +1,4 @@
-//! Queries with three owners, of which two must answer.
+//! Queries with three owners, of which two must respond.
 
 use quorate_wire::{IndexInfo, QueryRange, QueryReply, QueryRequest, QuerySource, TermKind};
 

@@ -1,4 +1,4 @@
-//! The server of pages, with each kind of range read.
+//! Tests the range server with each kind of range read.
 
 use super::*;
 use crate::{
@@ -35,7 +35,7 @@ fn transfer() -> ReadRange {
     })
 }
 
-/// Returns a node, and a read of each kind whose caller takes a missing record for never written.
+/// Returns a node, and a read of each kind whose caller assumes that a missing record was never written.
 fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
     let fixture = feeds::with_feed();
     let bucket = fixture
@@ -67,7 +67,7 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
     (fixture, reads)
 }
 
-/// Lets the epoch change while the store scans. True if the node then refuses the read as stale.
+/// Lets the epoch change while the store scans. True if the node then rejects the read as stale.
 fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
     fixture.hold_disk();
     let config = fixture.config().with_directories(&[], "next".to_owned());
@@ -179,7 +179,7 @@ fn duplicate_range_read_starts_no_second_scan() {
     assert_eq!(fixture.take_pages().len(), 2);
     assert!(
         fixture.own_page(&read).is_ok(),
-        "the answer may have been lost"
+        "the response may have been lost"
     );
 }
 
@@ -217,7 +217,7 @@ fn quarantine_page_excludes_other_metadata() {
     );
 }
 
-/// A get would still answer with the older state.
+/// The row must not be trusted, because a get would still return the older state.
 #[test]
 fn row_has_no_digest_while_write_is_in_flight() {
     let mut fixture = Fixture::new(3);

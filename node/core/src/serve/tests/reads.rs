@@ -1,4 +1,4 @@
-//! Tests reads: session guarantees, digest reads, damaged records, and restarts of a read.
+//! Tests reads: session guarantees, digest reads, corrupt records, and restarts of a read.
 
 use super::*;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// Returns a replica's answer to a read, with the given `suspect` and `digest` flags.
+/// Returns a replica's response to a read, with the given `suspect` and `digest` flags.
 fn fetch_reply_with_flags(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Message {
     Message::Fetched {
         id,
@@ -29,7 +29,7 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaSta
 }
 
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
-/// key's version vector. With `is_corrupt`, the last replica's record is damaged.
+/// key's version vector. With `is_corrupt`, the last replica's record is corrupt.
 fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let record_key = fixture.record_key("cart");
@@ -158,7 +158,7 @@ fn replicate_or_fetch(fixture: &mut Fixture, record: Option<Bytes>) {
     fixture.receive(2, message);
 }
 
-/// Returns a node that has found its record of `cart` damaged, and the requests that its recovery has sent.
+/// Returns a node that has found its record of `cart` corrupt, and the requests that its recovery has sent.
 fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("cart", Bytes::from_static(b"rotten"));
@@ -167,7 +167,7 @@ fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
     (fixture, sent)
 }
 
-/// Returns a node whose record of `cart` is suspect because it replaced a damaged record, and that
+/// Returns a node whose record of `cart` is suspect because it replaced a corrupt record, and that
 /// record's versions.
 fn with_suspect_record() -> (Fixture, VersionSet) {
     let (mut fixture, _) = start_recovery();
@@ -305,7 +305,7 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
     fixture.advance_ms(3_000);
     assert!(
         fixture.reply(get).is_none(),
-        "a second job would be refused"
+        "a second job would be rejected"
     );
     fixture.release_disk();
     fixture.expect_read(get);

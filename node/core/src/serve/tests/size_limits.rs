@@ -48,7 +48,7 @@ fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
     for value in ["1", "2"] {
         patch(fixture, nested_document(80, value), true);
     }
-    // A lower limit has the same effect as a merge.
+    // Lower the limit to simulate a record that a merge has made too large.
     fixture.node.shared.cluster.limits.siblings_bytes_max = 0;
     let usual = read(fixture, false);
     assert!(usual.conflicts.keys().map(String::len).sum::<usize>() <= POINTER_BYTES_MAX);

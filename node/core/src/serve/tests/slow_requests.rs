@@ -1,10 +1,10 @@
-//! `slow_report` names the replica or the disk that a request has waited for.
+//! Tests that `quorate slow` names the replica or the disk that a request has waited for.
 
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, SlowReport};
 
 use super::*;
 
-/// Asks for the slow requests. Only the node itself answers.
+/// Requests the slow request log. Only the node under test responds.
 fn slow_report(fixture: &mut Fixture) -> SlowReport {
     let request = fixture.request(MaintenanceRequest::Slow { limit: 10 }.with_timeout(5_000));
     fixture.advance_ms(1_100);

@@ -1,5 +1,4 @@
-//! Strong keys with three owners: lost Paxos rounds, reads that meet different states, and garbage
-//! collection.
+//! Tests strong keys with three owners: lost Paxos rounds, reads of differing states, and tombstone GC.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::{
     storage::{RecordKey, Table, Write, format, scan::StoreRange},
 };
 
-/// The address and the owners of a strong key.
+/// Returns the record key and the owners of a strong key.
 fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
@@ -91,7 +90,7 @@ fn get(fixture: &mut Fixture, key: &str) -> u64 {
     }))
 }
 
-/// Answers the node's only pending read with `state`. Returns the owner that was asked.
+/// Responds to the node's only pending read with `state`. Returns the owner that was contacted.
 fn respond_to_fetch(
     fixture: &mut Fixture,
     state: ReplicaState,
@@ -287,7 +286,7 @@ fn strong_tombstone_is_reproposed_once_after_failed_gc_vote() {
 }
 
 /// A node must not agree to garbage-collect a state from a ring epoch that it has not reached. The
-/// collection would block the Paxos rounds of that epoch.
+/// GC would block the Paxos rounds of that epoch.
 #[test]
 fn gc_vote_rejects_strong_state_from_later_epoch() {
     let (mut writer, key) = first_owner();
@@ -356,7 +355,7 @@ fn strong_read_returns_value_that_expires_during_consensus() {
     for _ in 0..2 {
         respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
     }
-    // A refusal of the repair makes this node propose the state again.
+    // A rejection of the repair makes this node propose the state again.
     let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
     let vote = StrongVote::Rejected { promised };
@@ -366,7 +365,7 @@ fn strong_read_returns_value_that_expires_during_consensus() {
     assert_eq!(fixture.expect_read(get).siblings.len(), 1);
 }
 
-/// Returns two nodes to which a repair has brought a state of a key, and its address. The first has promised
+/// Returns two nodes that received a key's state through a repair, and the record key. The first has promised
 /// the round of that state, and the second a higher one.
 fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
     let (mut writer, key) = first_owner();
@@ -410,7 +409,7 @@ fn repaired_state_is_accepted_unless_higher_round_was_promised() {
     assert_eq!(accepted, [true, false]);
 }
 
-/// A query answers from rows with equal digests. The higher round may still replace a mere copy.
+/// A query trusts rows with equal digests, but a higher round may still replace an unaccepted state.
 #[test]
 fn strong_query_row_has_digest_only_if_accepted() {
     let (fixtures, record_key) = repaired_acceptors();
@@ -425,7 +424,7 @@ fn strong_query_row_has_digest_only_if_accepted() {
     assert_eq!(has_digest, [true, false]);
 }
 
-/// Only n2 has accepted a write. A get may answer what n1 and n3 agree on, but a feed passes n2's name.
+/// Only n2 has accepted a write. A get may ignore it, but a feed must not: its cursor passes n2's entry.
 #[test]
 fn strong_feed_returns_state_at_least_as_new_as_notifier() {
     let (mut writer, key) = first_owner();

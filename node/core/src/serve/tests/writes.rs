@@ -43,7 +43,7 @@ fn write_is_resent_only_after_gc_in_own_slot() {
     assert_eq!(fixture.take_replicates().len(), 1);
 }
 
-/// Starts a write with W = 3 in a ring of four. Both other replicas are silent, and the only
+/// Starts a write with W = 3 in a ring of four. Both other replicas are unresponsive, and the only
 /// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
 fn put_with_hint() -> (Fixture, NodeId, NodeId) {
     let mut fixture = Fixture::new(4);
@@ -105,7 +105,7 @@ fn coordinating_fallback_counts_own_hint_after_config_change() {
 }
 
 /// Starts a strict-quorum write that must read the key first, while both other replicas report a
-/// damaged record.
+/// corrupt record.
 fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let put = fixture.put("cart", |write| {

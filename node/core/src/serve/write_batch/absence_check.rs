@@ -1,8 +1,8 @@
-//! Finds out which keys of a page this node lacks, with at most two store commands.
+//! Determines which keys of a write batch this node lacks, with at most two store commands.
 //!
-//! A scan of the keys' range answers for all of them if the range holds few records. Scanning a dense range
-//! for every page would take quadratic time, so the scan is limited, and one read of many keys checks the
-//! rest. A [watch](crate::replica::absence_proof) detects the writes that arrive meanwhile.
+//! One scan of the keys' range covers all of them if the range holds few records. Scanning a dense range for
+//! every batch would take quadratic time, so the scan is limited, and one multi-key read checks the remaining
+//! keys. A [range tracker](crate::replica::absence_proof) detects concurrent writes.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -28,7 +28,7 @@ use crate::{
 const SCAN_RECORDS: usize = 64;
 const SCAN_BYTES: usize = 64 << 10;
 
-/// A check of the local store.
+/// A running check of which keys are absent from the local store.
 #[derive(Debug)]
 pub(super) struct AbsenceCheck {
     handle: OpHandle,
@@ -43,8 +43,8 @@ pub(super) struct AbsenceCheck {
 }
 
 impl AbsenceCheck {
-    /// Starts the scan. Returns `None` if this node does not count for reads, or the keys are not as in a
-    /// [`FindAbsent`].
+    /// Starts the scan. Returns `None` if this node does not count for read quorums, or the keys violate the
+    /// requirements of [`FindAbsent`].
     pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
@@ -90,7 +90,7 @@ impl AbsenceCheck {
     /// Handles a result of the store. Returns true if it completes the lookup.
     pub(super) fn on_notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> bool {
         if let Notice::ScanPage { records, more, .. } = notice {
-            // A scan does not reveal lost records, and the gap may close before the keys are written.
+            // Ignore the scan if the store has gaps: it misses lost records, which may be refilled soon.
             if let Ok(records) = records
                 && cx.cluster.gaps.is_empty()
             {
@@ -142,7 +142,7 @@ impl AbsenceCheck {
     }
 }
 
-/// Starts to answer the coordinator of a page.
+/// Starts an absence check for the coordinator of a write batch.
 pub(crate) fn serve(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
@@ -154,7 +154,7 @@ pub(crate) fn serve(
     if operations.handles_of_type::<AbsenceCheckOp>().len() < cx.limits.scans_max
         && let Some(lookup) = AbsenceCheck::start(cx, handle, request.keys)
     {
-        // The operation outlasts the page, so that a hanging disk does not collect ever more scans.
+        // Outlive the batch's deadline, so that scans on a hung disk stay counted and cannot pile up.
         let deadline = cx.now.mono + cx.limits.timeout_max;
         operations.register(
             handle,
@@ -198,7 +198,7 @@ impl Operation for AbsenceCheckOp {
                     }
                 }
             }
-            // After a ring change, a key may be absent because it has moved away.
+            // Report no key as absent. After a ring change, a key may merely have moved away.
             Input::ConfigChanged | Input::Timeout => {}
             Input::Reply(_) | Input::Cancel | Input::GcEpochRaised => return self.wait(),
         }

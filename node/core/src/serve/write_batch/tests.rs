@@ -1,4 +1,4 @@
-//! Tests pages on one node, whose peers and disk the tests simulate.
+//! Tests write batches on one node, whose peers and disk the tests simulate.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -27,7 +27,7 @@ fn cluster() -> Fixture {
     fixture
 }
 
-/// Returns a page for the keys "0", "1" and so on.
+/// Returns a batch for the keys "0", "1" and so on.
 fn batch(count: u128) -> WriteBatchRequest {
     let write = |number: u128| WriteRequest {
         bucket: "default".to_owned(),
@@ -43,7 +43,7 @@ fn batch(count: u128) -> WriteBatchRequest {
     }
 }
 
-/// Both peers answer their one lookup. Only n3 has a key, the given one.
+/// Makes both peers respond to their absence check. All keys are absent, except `present_key` on n3.
 fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     let lookups = fixture.take_sent(|message| match message {
         Message::FindAbsent { id, request, .. } => Some((*id, request.keys.clone())),
@@ -59,7 +59,7 @@ fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     }
 }
 
-/// Both peers answer their one page of records. n3 fails to store one key.
+/// Makes both peers acknowledge their batch of records. n3 fails to store the key `rejected`.
 fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
     let copies = fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),

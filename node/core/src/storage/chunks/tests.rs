@@ -1,4 +1,4 @@
-//! Tests what a write of a record with pieces stores, and what a read finds.
+//! Tests writing and reassembling records with chunks.
 
 use std::{cell::Cell, collections::BTreeMap, convert::Infallible};
 
@@ -135,7 +135,7 @@ fn chunk_read_racing_with_write_returns_newer_record() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// All writes are in progress at once, and the disk refuses some of them.
+    /// All writes are in progress at once, and the disk rejects some of them.
     #[test]
     fn rejected_writes_leave_no_missing_or_orphaned_chunks(
         steps in prop::collection::vec(

@@ -1,13 +1,13 @@
 //! The encoding of a counter.
 //!
 //! ```text
-//! shards: actor | newest state | deleted state | end | forgotten time | listed: (n, id, amount, time)
+//! shards: actor | newest state | deleted state | window end | dedup horizon | recent: (n, id, amount, time)
 //! duplicates:  id | amount | time | dots
 //! base:   (end, sum) of each window | actors | time | round
-//! voted | base_deleted | time of the last delete | latest end that has passed
+//! voted_round | base_deleted | deleted_ms | expired_until
 //! ```
 //!
-//! The `n` and the time of a listed increment are differences from the one before.
+//! The `n` and time of each recent increment are stored as differences from the previous increment.
 
 use bytes::{BufMut as _, BytesMut};
 use quorate_ring::NodeUuid;

@@ -4,11 +4,11 @@
 //! document: time of the last delete | root field
 //! partial:  hash of the whole document u64 | expiry of the omitted entries | document
 //! field:    name | 2 * entries + has children | entries | (count | children)?
-//! entry:    flags | source? | expiry? | text? | (count | hidden tags u64)?
-//! source:   index of the actor in the vector | distance below its counter | tag u64 | difference of dates
+//! entry:    flags | origin? | expiry? | text? | (count | superseded tags u64)?
+//! origin:   index of the actor in the vector | distance below its counter | tag u64 | difference of dates
 //! ```
 //!
-//! An entry leaves out its source and its expiry if they equal those of the entry before it.
+//! An entry leaves out its origin and its expiry if they equal those of the entry before it.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -35,7 +35,7 @@ const HAS_ORIGIN: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
 const HAS_SUPERSEDED_TAGS: u8 = 32;
 
-/// How many more bytes a field with its own source typically takes than in JSON.
+/// The typical encoded size of a field beyond its JSON text, if its origin (dot, tag, time) is stored.
 const FIELD_OVERHEAD_BYTES: usize = 14;
 
 /// Estimates how much longer the encoding is than the document's JSON text.
@@ -63,7 +63,7 @@ pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVecto
     });
 }
 
-/// Decodes a document. `reader` reads a part of `record`, of which names and leaves become slices.
+/// Decodes a document. `reader` must read from `record`, so that names and values can share its buffer.
 pub(super) fn read(
     reader: &mut Reader<'_>,
     record: &Bytes,
@@ -93,7 +93,7 @@ pub(super) fn read(
 
 fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
     codec::put_varint(out, expiry.set_at_ms);
-    // So "never" takes one byte.
+    // Adding one wraps "never" (`u64::MAX`) to zero, which takes a single byte.
     codec::put_varint(out, expiry.end_ms.wrapping_add(1));
 }
 
@@ -114,7 +114,7 @@ fn read_text(reader: &mut Reader<'_>, record: &Bytes) -> Result<Bytes, Malformed
     Ok(record.slice_ref(reader.slice(length)?))
 }
 
-/// What the encoding of an entry refers to: the record's version vector, and the entry before it.
+/// State for encoding each field entry relative to the record's version vector and the previous entry.
 struct EntryCodec<'a> {
     vector: &'a VersionVector,
     last_origin: Option<EntryOrigin>,

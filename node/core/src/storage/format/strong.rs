@@ -39,8 +39,8 @@ pub(super) fn estimated_size(strong: &StrongState) -> usize {
     48 + OP_BYTES * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
 }
 
-/// Returns how many of a key's operations, the oldest, are in its page. They change only every
-/// [`OPS_PER_EVICTION`] operations.
+/// Returns how many of a key's oldest operations go into its separately stored segment. The segment changes
+/// only every [`OPS_PER_EVICTION`] operations.
 const fn segment_op_count(ops: usize) -> usize {
     if ops < 2 * OPS_PER_EVICTION {
         0
@@ -49,8 +49,8 @@ const fn segment_op_count(ops: usize) -> usize {
     }
 }
 
-/// Encodes the page of a strong key: its older operations and its writer table, after the version and time
-/// to which they refer. Empty if it has few operations.
+/// Encodes a strong key's older operations and writer table, preceded by the version and time to which they
+/// are relative. Empty if the key has too few operations.
 pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
     let ops = &strong.ops[..segment_op_count(strong.ops.len())];
     let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
@@ -76,7 +76,7 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a strong key's state without its [`encode_op_segment`].
+/// Encodes a strong key's state, except for the part that [`encode_op_segment`] covers.
 pub(super) fn put_strong(out: &mut BytesMut, strong: &StrongState) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.modified_ms);

@@ -1,5 +1,5 @@
 //! Tests the encoding of records: golden bytes that must never change, and input that must be
-//! refused.
+//! rejected.
 
 use proptest::prelude::*;
 use quorate_ring::NodeUuid;
@@ -45,7 +45,7 @@ fn golden() -> Record {
     }
 }
 
-/// A key with a large sibling and a page of operation ids.
+/// A key with a large sibling and a segment of operation ids.
 fn golden_chunks() -> Record {
     let mut dot_allocator = sample::dot_allocator(1);
     let large = "l".repeat(SIBLING_CHUNK_BYTES_MIN);
@@ -80,7 +80,7 @@ fn golden_lww() -> Record {
     Record::of(put(Some(&first), 2))
 }
 
-/// Returns the record of a strong key that remembers an increment and a refused write, with a Paxos vote.
+/// Returns the record of a strong key that remembers an increment and a rejected write, with a Paxos vote.
 fn golden_strong() -> Record {
     let round = Round {
         sequence: HlcTimestamp::new(3 << 32 | 4),
@@ -304,7 +304,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
             let (_, sibling) = last.siblings().next().expect("it has one version");
             let strong = StrongState {
                 version,
-                // Only a key with a page has writers.
+                // The writer table is stored in the segment, which exists only with enough operations.
                 writer_table: ops.get(40..).unwrap_or_default().into(),
                 ops,
                 dedup_horizon_ms,

@@ -1,15 +1,15 @@
 //! Decides whether a process may continue under the uuid of its data directory.
 //!
 //! Every member keeps a table of all members' directories, with the last known incarnation of each.
-//! A process announces its directory before its copies and votes count. A member refuses the
+//! A process announces its directory before its copies and votes count. A member rejects the
 //! directory if it knows a later incarnation than the directory remembers, if the directory is
 //! known under another member's name, or if it is known to be cloned. Such a directory was
 //! restored, rolled back or copied, and must not continue under its uuid.
 //!
-//! A member stores an announcement before it answers, and passes it on, so that members that were
+//! A member stores an announcement before it responds, and passes it on, so that members that were
 //! down learn it too.
 //!
-//! Not decided here: what a refused directory does, and how many members must have registered one.
+//! `registration` decides how many members must accept a directory, and what happens after a rejection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,7 @@ use crate::storage::metadata::MetadataFormat;
 /// data directories.
 pub const META_INCARNATIONS_KEY: &[u8] = b"register";
 /// How many data directories the table remembers for one member. Once there were more, a member that was
-/// down may refuse a new directory, because it could be an old one that was forgotten.
+/// down may reject a new directory, because it could be an old one that was forgotten.
 pub const DIRECTORIES_MAX: usize = 16;
 const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QREG",
@@ -42,7 +42,7 @@ pub struct Announcement {
     pub uuid: NodeUuid,
     /// How many times a process has started on the data directory.
     pub boot: u64,
-    /// The latest checkpoints of the data directory's history, each with a random mark.
+    /// The latest checkpoints of the data directory's history, each with a random nonce.
     pub incarnations: Incarnations,
 }
 
@@ -66,7 +66,7 @@ pub struct KnownIncarnation {
     pub cloned: bool,
 }
 
-/// A member's answer to a process that announces its data directory.
+/// A member's response to a process that announces its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryVerdict {
     /// The data directory is accepted: it was not rolled back or copied, or it belongs to a new member.
@@ -209,7 +209,7 @@ impl IncarnationTable {
         self.known_incarnations.values().flatten()
     }
 
-    /// Returns the same, beginning after the member `last`, and going round to it.
+    /// Returns all known incarnations, starting after the member `last` and wrapping around.
     pub(crate) fn iter_after(&self, last: NodeId) -> impl Iterator<Item = &KnownIncarnation> {
         let later = self.known_incarnations.range((Excluded(last), Unbounded));
         let all = later.chain(self.known_incarnations.range(..=last));
@@ -251,7 +251,7 @@ impl IncarnationTable {
         })
     }
 
-    /// Decodes a table from [`to_bytes`](Self::to_bytes). Damaged bytes give an empty table, which the
+    /// Decodes a table from [`to_bytes`](Self::to_bytes). Corrupt bytes give an empty table, which the
     /// other members fill again.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
@@ -373,7 +373,7 @@ mod tests {
                 .0,
             DirectoryVerdict::Rejected
         );
-        // The copy was detected, so now the original data directory is refused too.
+        // The copy was detected, so now the original data directory is rejected too.
         assert_eq!(
             incarnation_table
                 .check_announcement(NODE, &announcement(UUID, 3, &[1, 2, 3, 4]))
@@ -427,7 +427,7 @@ mod tests {
                 DirectoryVerdict::AcceptedReplacement
             );
         }
-        // The table is full, so it refuses an unknown directory that has booted before: it may have
+        // The table is full, so it rejects an unknown directory that has booted before: it may have
         // dropped it.
         assert_eq!(
             announce(&mut incarnation_table, many + 1, 1),

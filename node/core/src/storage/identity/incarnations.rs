@@ -1,8 +1,8 @@
 //! Decides whether a data directory continues from a known checkpoint of its history (an *incarnation*),
 //! or was rolled back or copied.
 //!
-//! Each incarnation has a number, starting from one, and a random mark. Two copies of a directory
-//! share the marks from before the copy, and no later ones. So a member that knows one incarnation
+//! Each incarnation has a number, starting from one, and a random nonce. Two copies of a directory
+//! share the nonces from before the copy, and no later ones. So a member that knows one incarnation
 //! can tell whether a directory continues from it. A directory remembers only the last few. That is
 //! enough, because an unregistered directory begins a new incarnation only when it is started.
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// How many checkpoints of its history (incarnations) a data directory remembers.
 pub const INCARNATIONS_MAX: usize = 8;
 
-/// The latest checkpoints of a data directory's history. Each has a number and a random *mark*, by which
+/// The latest checkpoints of a data directory's history. Each has a number and a random nonce, by which
 /// peers detect that the directory was rolled back or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnations {
@@ -24,7 +24,7 @@ pub struct Incarnations {
 
 impl Incarnations {
     /// Builds the list of a data directory's checkpoints from the newest one's `number` and the
-    /// random ids (marks) of the latest ones. None if there are too many or too few ids.
+    /// random ids (nonces) of the latest ones. None if there are too many or too few ids.
     #[must_use]
     pub fn of(number: u64, newest_first: &[u64]) -> Option<Self> {
         let mut nonces = [0; INCARNATIONS_MAX];
@@ -52,7 +52,7 @@ impl Incarnations {
         (self.number, self.nonces[0])
     }
 
-    /// Returns the random ids (marks) of the data directory's remembered checkpoints, newest first.
+    /// Returns the random ids (nonces) of the data directory's remembered checkpoints, newest first.
     #[must_use]
     pub fn nonces(&self) -> &[u64] {
         let count = usize::try_from(self.number).unwrap_or(INCARNATIONS_MAX);
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(one.contains(20, 20), Some(true));
         assert_eq!(two.contains(20, 20), Some(true));
         assert_eq!(one.contains(21, 200), Some(false));
-        assert_eq!(two.contains(22, 101), Some(false), "has not lived it yet");
+        assert_eq!(two.contains(22, 101), Some(false), "not reached yet");
         assert_eq!(one.contains(3, 7), None, "long ago");
         assert_eq!(Incarnations::default().contains(1, 7), Some(false));
     }

@@ -2,7 +2,7 @@
 
 /// Whether this process may act for its node.
 ///
-/// | state | reads and merges records | its copies count for W | its answers count for R | votes |
+/// | state | reads and merges records | its copies count for W | its responses count for R | votes |
 /// |---|---|---|---|---|
 /// | `Unregistered` | yes | no | no | no |
 /// | `Quarantining` | no | no | no | no |
@@ -10,12 +10,12 @@
 /// | `Rebuilding` | yes | once its old directory is suspended | no | no |
 /// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
-/// | see | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts_for_reads` | `Cx::may_vote`, `gc::voter` |
 ///
-/// Draining and a failed store are no states, because they can come on top of each of these.
+/// See `Cx::submit_for`, `Cx::may_acknowledge`, `Replica::counts_for_reads`, `Cx::may_vote` and `gc::voter`.
+/// Draining and store failure are tracked separately, because they can occur in any of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
-    /// Too few members have yet confirmed that this process's data directory is no copy or rollback.
+    /// Too few members have confirmed so far that the data directory was not copied or rolled back.
     Unregistered,
     /// The data directory is outdated: the node is moving its records into quarantine, and reads and
     /// merges none.
@@ -24,7 +24,7 @@ pub(crate) enum Lifecycle {
     Isolated,
     /// The local copies may lack writes that this node has acknowledged.
     Rebuilding,
-    /// A majority of the node's site has accepted the process, but not yet one of all members.
+    /// A majority of the node's site has accepted the process, but a majority of the cluster has not yet.
     ServingSite,
     Serving,
 }

@@ -1,4 +1,4 @@
-//! Tests of the requests that commands on a document become.
+//! Tests how Redis commands on a document are translated into node requests.
 
 use super::*;
 use crate::{command::COMMANDS, plan::BucketKind};
@@ -20,7 +20,7 @@ fn read_response(json: &'static str) -> Response {
     })
 }
 
-/// Answers each read with `read`. Returns the writes, and the reply to each command.
+/// Runs the commands, responding to every read with `read`. Returns the writes and each command's reply.
 fn run_commands(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) {
     let mut env = Env::new(1);
     env.time_ms = Some(1_000);

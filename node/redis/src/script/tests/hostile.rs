@@ -1,4 +1,4 @@
-//! Scripts that try to exceed a limit, or to leave the sandbox as others have left Redis's.
+//! Scripts that try to exceed a limit, or to escape the sandbox with known Redis exploits.
 
 use std::cell::Cell;
 
@@ -75,7 +75,7 @@ fn deadline_interrupts_straight_line_code() {
         format!("x = s{}", " + s".repeat(200)),
         format!("if s < s{} then end", " or s < s".repeat(500)),
         "for _ = s, 0 do end ".repeat(1_000),
-        // The steps in a branch that is not taken do not count.
+        // An interrupt check in a branch that is never taken must not replace an inserted check.
         "x = -s if not s then type(s) end ".repeat(1_000),
         "x = -setmetatable(t, {__unm = function() x = s + s return -t end})".to_owned(),
     ] {
@@ -137,7 +137,7 @@ fn script_memory_is_limited() {
     let mut large = call("return 1", "");
     large.args = vec![vec![0; super::MEMORY_BYTES_MAX].into()];
     assert!(TestKey::new().run(&large).contains("memory"));
-    // Garbage does not count.
+    // Garbage does not count towards the memory limit.
     assert_replies("for i = 1, 100 do local _ = string.rep('a', 1e6) .. i end return 1 => :1");
 }
 
@@ -241,8 +241,8 @@ fn huge_library_arguments_do_not_overflow() {
     assert_replies("return bit.tohex(65535, -2 ^ 31) => 0000FFFF");
 }
 
-/// CVE-2025-49844 needed a collection of garbage while the parser ran. Here the compiler does not use the
-/// machine, and a script can neither call the collector nor be called by it.
+/// CVE-2025-49844 relied on garbage collection during parsing. Here the compiler does not use the VM, and a
+/// script can neither invoke the garbage collector nor register finalizers.
 #[test]
 fn lua_gc_runs_no_script_code() {
     assert_errors(
@@ -291,7 +291,7 @@ fn deep_recursion_fails_without_crash() {
         );
         assert!(compile(&source).is_err(), "{fragment}");
     }
-    // The deepest that the parser takes must fit on the stack of a thread.
+    // The deepest nesting that the parser accepts must not overflow the thread's stack.
     let deep = format!("return {}1{}", "{".repeat(990), "}".repeat(990));
     assert!(compile(&deep).is_err_and(|error| show(&error).contains("registers")));
 }

@@ -12,16 +12,16 @@ use crate::observe::metrics::load::{LatencyHistogram, LoadPerSecond, RETENTION_S
 const HISTORY_SECONDS: u64 = 300;
 /// Latencies, and the rates of single nodes, are taken over this many seconds.
 const WINDOW_SECONDS: u64 = 10;
-/// The newest seconds are left out, because their reports may be on the way.
+/// The newest seconds are omitted, because their reports may not have arrived yet.
 const REPORT_DELAY_SECONDS: u64 = 2;
 const _: () = assert!(HISTORY_SECONDS + WINDOW_SECONDS + REPORT_DELAY_SECONDS <= RETENTION_SECONDS);
 
-/// The requests that all nodes have answered in the last five minutes.
+/// The requests that all nodes have completed in the last five minutes.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct LoadView {
     /// The newest second that may be listed, in Unix time.
     until: u64,
-    /// The seconds for which the answering node has a report, oldest first.
+    /// The seconds for which the responding node has a report, oldest first.
     seconds: Vec<SecondView>,
     /// Each member's requests per second, over the last 10 seconds. Null if it has not reported in that time.
     nodes: BTreeMap<String, Option<f64>>,
@@ -34,9 +34,9 @@ struct SecondView {
     at: u64,
     /// The number of nodes whose requests are included.
     reported: usize,
-    /// Gets.
+    /// The number of gets.
     reads: u64,
-    /// Puts and deletes.
+    /// The number of puts and deletes.
     writes: u64,
     /// Listings, queries, waits, and pages of feeds.
     others: u64,
@@ -53,7 +53,7 @@ struct SecondView {
     write_us: Option<LatencyView>,
 }
 
-/// Percentiles of latency, each exact to an eighth.
+/// Latency percentiles in microseconds, accurate to 12.5 %.
 #[derive(Debug, Serialize, JsonSchema)]
 struct LatencyView {
     /// The median.
@@ -72,7 +72,7 @@ impl LatencyView {
 }
 
 impl LoadView {
-    /// Creates the view of `history` in the second `now`.
+    /// Creates the view of `history` as of `now`, in Unix seconds.
     pub(crate) fn new(
         history: &BTreeMap<u64, LoadPerSecond>,
         now: u64,

@@ -91,7 +91,7 @@ impl BackgroundMetrics {
                 let family = register_family::<Gauge>(
                     registry,
                     "tombstones",
-                    "Tombstones at the last scan, waiting for garbage collection, and collected \
+                    "Tombstones at the last scan, waiting for garbage collection, and purged \
                      since the start",
                 );
                 let state = |state| family.get_or_create(&[("state", state)]).clone();
@@ -126,7 +126,7 @@ impl BackgroundMetrics {
         self.anti_entropy_bytes.inc_by(bytes);
     }
 
-    /// Returns the previous total.
+    /// Counts corrected Merkle tree leaves, and returns the previous total.
     pub(crate) fn count_tree_corrections(&self, leaves: u64) -> u64 {
         self.tree_corrections.inc_by(leaves)
     }

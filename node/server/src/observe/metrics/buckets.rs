@@ -1,7 +1,7 @@
 //! Metrics by bucket.
 //!
-//! Clients choose the names in their requests. So only a bucket that exists gets a label of its own, and
-//! only the first [`LABELS_MAX`] that are used.
+//! Clients can send arbitrary bucket names. To bound the cardinality, only the first [`LABELS_MAX`] existing
+//! buckets that are used get their own label.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,9 +19,9 @@ use rustc_hash::FxHashMap;
 
 use super::op_label::Op;
 
-/// The most buckets with a label of their own. Each has 17 series.
+/// The maximum number of buckets with a label of their own. Each has 17 series.
 const LABELS_MAX: usize = 100;
-/// The label of all other buckets. It is no valid name.
+/// The label shared by all other buckets. It is not a valid bucket name.
 const OVERFLOW_LABEL: &str = "(other)";
 const KINDS: [&str; 2] = ["read", "write"];
 const OUTCOMES: [&str; 3] = ["ok", "refused", "failed"];
@@ -81,7 +81,7 @@ impl BucketFamilies {
     }
 }
 
-/// The series of one label.
+/// The time series of one bucket label.
 #[derive(Debug)]
 pub(crate) struct BucketSeries {
     requests: [[Counter; OUTCOMES.len()]; KINDS.len()],
@@ -107,7 +107,7 @@ impl BucketSeries {
     }
 }
 
-/// Assigns the labels.
+/// Maps buckets to their time series, and limits the number of distinct labels.
 #[derive(Debug)]
 pub(crate) struct BucketLabels {
     families: BucketFamilies,

@@ -266,13 +266,13 @@ impl ClusterMetrics {
                 .map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
         let oldest = now.replica_pairs.iter().map(agreed).min().unwrap_or(0);
-        #[expect(clippy::cast_precision_loss, reason = "milliseconds of our times fit")]
+        #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
         self.last_sync_time.set(oldest as f64 / 1e3);
     }
 }
 
-/// Counts the partitions that a node keeps, receives and gives up. During a resize of the ring, counts
-/// in the ring that has more partitions.
+/// Counts a node's stable, incoming and outgoing partitions. During a resize, counts in the ring that has
+/// more partitions.
 fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
     let reading = config.read_ring();
     let other = config.write_only_ring().unwrap_or_else(|| reading.clone());

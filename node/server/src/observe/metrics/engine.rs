@@ -55,7 +55,7 @@ impl EngineMetrics {
             .set(now.tables_by_level.iter().sum::<usize>() as u64);
         self.memory.set(now.memory_bytes);
         self.pending_compaction.set(now.pending_compaction_bytes);
-        // The store keeps the totals.
+        // The store reports running totals, so overwrite the counters instead of adding.
         self.stalls
             .inner()
             .store(now.write_stalls, Ordering::Relaxed);

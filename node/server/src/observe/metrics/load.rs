@@ -1,9 +1,9 @@
 //! The load of the whole cluster in the last minutes, for the dashboard.
 //!
-//! Each node counts the requests that it answers, and sends the counts of each second to its neighbours, and
-//! to the *watchers*: nodes whose history somebody reads. A new watcher also gets the earlier reports. Each
-//! node adds up what it receives, so the history of a node that has died is still known. A lost report is not
-//! repeated; the history says who has reported each second. It is kept in memory only.
+//! Each node counts the requests that it completes, and sends each second's counts to its neighbours and to
+//! the *watchers*: nodes whose history a dashboard is reading. A new watcher also gets the earlier reports.
+//! Each node aggregates the reports that it receives, so a dead node's history survives. Lost reports are not
+//! resent; the history records which nodes reported each second. It is kept in memory only.
 
 use std::{
     array,
@@ -24,7 +24,7 @@ use super::op_label::Op;
 /// How many seconds the history keeps, and how far a report may be ahead of this node's clock.
 pub(crate) const RETENTION_SECONDS: u64 = 320;
 const CLOCK_SKEW_SECONDS: u64 = 10;
-/// A node watches for this many seconds after its history was read. Its peers remember that for as long.
+/// How long a node remains a watcher after its history was read, and how long peers treat it as one.
 const WATCH_SECONDS: u64 = 10;
 /// A histogram has four bins for each doubling of microseconds, up to a minute.
 const HISTOGRAM_BINS: u8 = 104;
@@ -45,16 +45,16 @@ pub(crate) struct LoadHistory {
     subscribers: Mutex<LoadWatchers>,
 }
 
-/// The peers that watch, and what a new one has missed.
+/// The peers with an open dashboard, and the past reports to send to a new one.
 #[derive(Debug, Default)]
 struct LoadWatchers {
-    /// The second in which each has last said so.
+    /// When each peer last announced that it is watching, in Unix seconds.
     watchers: BTreeMap<NodeId, u64>,
-    /// This node's reports about its last seconds with requests.
+    /// This node's recent non-empty reports.
     reports: VecDeque<LoadReport>,
 }
 
-/// True if a watch that was renewed in the second `since` lasts until `now`. The clock may have gone back.
+/// True if `since` is within `WATCH_SECONDS` of `now`, in either direction because the clock may go back.
 const fn is_recent(since: u64, now: u64) -> bool {
     since.abs_diff(now) <= WATCH_SECONDS
 }
@@ -89,7 +89,7 @@ impl LoadHistory {
         }
     }
 
-    /// Counts an answered request. Those of operators are left out: the dashboard sends them itself.
+    /// Counts a completed request. Skips admin requests, which the dashboard itself sends.
     pub(crate) fn count_request(&self, op: Op, response: &Response, took: Duration) {
         let (requests, times) = match op {
             Op::Get => (&self.reads, Some(&self.read_times)),
@@ -105,7 +105,7 @@ impl LoadHistory {
         }
     }
 
-    /// Counts an error that a client has got.
+    /// Counts an error that was returned to a client.
     pub(crate) fn count_error(&self, code: ErrorCode) {
         let errors = if code.is_failure() {
             &self.failed
@@ -135,12 +135,12 @@ impl LoadHistory {
         }
     }
 
-    /// True if somebody has read the history lately.
+    /// True if a dashboard has recently read this node's history.
     pub(crate) fn is_watching(&self, now: u64) -> bool {
         is_recent(self.last_viewed.load(Ordering::Relaxed), now)
     }
 
-    /// Keeps this node's report for later watchers, and returns the present ones.
+    /// Retains this node's report for future watchers, and returns the current watchers.
     pub(crate) fn publish(&self, report: &LoadReport) -> Vec<NodeId> {
         let now = report.second;
         let mut subscribers = self.lock_watchers();
@@ -152,7 +152,7 @@ impl LoadHistory {
         watchers.keys().copied().collect()
     }
 
-    /// Notes that a peer watches. If it is new, returns the reports that it may have missed.
+    /// Registers or renews a watcher. For a new one, returns the reports that it may have missed.
     pub(crate) fn add_watcher(&self, now: u64, peer: NodeId) -> Vec<LoadReport> {
         let mut subscribers = self.lock_watchers();
         match subscribers.watchers.insert(peer, now) {
@@ -174,7 +174,7 @@ impl LoadHistory {
         let [reads, writes, others] =
             [report.reads, report.writes, report.other_requests].map(u64::from);
         let requests = sum.nodes.entry(from).or_default();
-        // A new watcher gets some reports for the second time.
+        // Skip duplicates, which a new watcher receives.
         if *requests > 0 {
             return;
         }
@@ -222,8 +222,8 @@ impl LatencyHistogram {
         sum
     }
 
-    /// Returns a percentile in microseconds, or `None` if there are no durations. It is the middle of a bin,
-    /// so it may be wrong by an eighth.
+    /// Returns a percentile in microseconds, or `None` if the histogram is empty. The result is the midpoint
+    /// of a bin, so its error is at most 12.5 %.
     pub(crate) fn percentile(&self, percent: u64) -> Option<u64> {
         let rank = (self.0.values().sum::<u64>() * percent).div_ceil(100);
         let mut below = 0;
@@ -235,7 +235,7 @@ impl LatencyHistogram {
     }
 }
 
-/// Returns four times the position of the highest bit of the microseconds, plus the next two bits.
+/// Returns the histogram bin of a duration: `4 * ilog2(microseconds)`, plus the two bits below the highest.
 fn bin_of(took: Duration) -> u8 {
     let micros = took.as_micros().max(4);
     let power = micros.ilog2();

@@ -1,4 +1,4 @@
-//! The kinds of requests, as the label `op` names them.
+//! The values of the metric label `op`, which classifies requests.
 
 use quorate_wire::Request;
 

@@ -1,4 +1,4 @@
-//! Metrics of the answers to reads and writes: siblings, contexts, and writes that used fallbacks.
+//! Metrics of the responses to reads and writes: siblings, contexts, and writes that used fallbacks.
 
 use prometheus_client::{
     metrics::{
@@ -11,7 +11,7 @@ use quorate_wire::Response;
 
 use super::register::register;
 
-/// The metrics of the answers to reads and writes.
+/// The metrics of the responses to reads and writes.
 #[derive(Debug)]
 pub(super) struct ResponseMetrics {
     siblings: Histogram,

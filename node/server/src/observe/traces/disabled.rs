@@ -5,7 +5,7 @@ use quorate_core::{effect::activity::timeline::Timeline, message::TraceParent};
 
 use crate::os::clock::Clock;
 
-/// A tracer that cannot exist. A node that is asked to export traces does not start.
+/// An uninhabited placeholder. Without `otlp`, a node that is configured to export traces does not start.
 pub(crate) enum Tracer {}
 
 impl Tracer {

@@ -38,17 +38,17 @@ use crate::os::clock::Clock;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to export its last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most bytes of a collector's answer.
+/// The maximum bytes of a collector's response.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
-/// Returns the span in the header `traceparent`. `None` if that is absent, broken or not sampled.
+/// Parses the `traceparent` header. Returns `None` if it is absent, malformed or not sampled.
 pub(crate) fn parent_in(headers: &HeaderMap) -> Option<TraceParent> {
     let header = headers.get("traceparent")?.to_str().ok()?;
     let context = TraceContextPropagator::new()
         .extract_with_context(&Context::new(), &HeaderExtractor(headers));
     let span = context.span();
     let span = span.span_context();
-    // The SDK also takes fields with too few digits.
+    // Check the field widths, because the SDK accepts fields with too few digits.
     let ids = format!("-{}-{}-", span.trace_id(), span.span_id());
     let flags = header.get(2..)?.strip_prefix(&ids)?.split('-').next()?;
     (span.is_sampled() && flags.len() == 2).then(|| TraceParent {
@@ -138,7 +138,7 @@ impl Tracer {
             ..request.clone()
         });
         for (number, (call, node)) in timeline.calls.iter().zip(names).enumerate() {
-            // A repair that leaves with the answer is no part of the request.
+            // Skip calls sent together with the response, such as read repairs: they outlive the request.
             if call.responded_at.is_none() && call.sent_at == timeline.ended {
                 continue;
             }
@@ -171,7 +171,7 @@ impl Tracer {
 
     /// Exports the queued spans, and ends. Blocks for at most [`FLUSH_TIMEOUT`].
     pub(crate) fn close(&self) {
-        // A failure of the collector is in the log already.
+        // Ignore the result: `CollectorClient` has already logged any failure.
         drop(self.processor.shutdown_with_timeout(FLUSH_TIMEOUT));
     }
 }

@@ -184,7 +184,7 @@ fn expensive_patterns_are_matched_on_blocking_thread() {
     runtime.block_on(async {
         let channels = channels();
         let _hostile = subscribed(&channels, &format!("psubscribe *{}b a*", "a".repeat(250)));
-        // While the only other thread is busy, only cheap matching ends.
+        // Occupy the only blocking thread, so that only inline matching can complete.
         let (release, blocker) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || blocker.recv());
         assert_eq!(channels.deliver("app", message("a", "")).await, 1);

@@ -12,10 +12,10 @@ use crate::cli::{
     terminal::output::note,
 };
 
-/// How long a request is repeated, unless `--timeout` is given.
+/// How long a request is retried, unless `--timeout` is given.
 const RETRY_FOR: Duration = Duration::from_mins(1);
 
-/// Which of a backup's rules a restore applies.
+/// Which of a backup's access rules a restore applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AccessScope {
     Nothing,
@@ -23,17 +23,17 @@ pub(super) enum AccessScope {
     Everything,
 }
 
-/// The changes of access that a restore makes, and the warnings about those that it does not make.
+/// The grants and revocations that a restore will apply, and warnings about the skipped ones.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct AccessPlan {
     changes: Vec<AccessChange>,
     pub(super) warnings: Vec<String>,
-    /// Tells grants that a restore has not reached yet from grants that an operator has removed since.
+    /// Marks an unfinished restore, whose missing grants would otherwise look deliberately removed.
     #[serde(skip)]
     pub(super) checkpoint: Checkpoint,
 }
 
-/// Returns the cluster's rules, or `None` after a warning if this user may not read them.
+/// Returns the cluster's access rules. Warns and returns `None` if this user may not read them.
 pub(super) async fn fetch(
     client: &Client,
     retry_for: Option<Duration>,
@@ -75,7 +75,7 @@ pub(super) fn may_grant_bucket(rules: &AccessRules, bucket: &str) -> bool {
 }
 
 impl AccessPlan {
-    /// Compares the rules in a backup with those of the cluster. Revocations come first.
+    /// Plans the changes from the cluster's access rules to the backup's, with revocations first.
     pub(super) fn new(saved: &AccessRules, current: &AccessRules, scope: AccessScope) -> Self {
         let mut plan = Self::default();
         let is_missing = |subject: &Subject| match subject {
@@ -122,7 +122,7 @@ impl AccessPlan {
         let mut unconfirmed = Vec::new();
         for change in &self.changes {
             let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
-            // A node that confirms a change also has all earlier ones.
+            // Only the last response matters: a node that confirms a change also has all earlier changes.
             unconfirmed = loop {
                 match client.admin().change_access(change.clone()).await {
                     Ok(reply) => break reply.unconfirmed,

@@ -1,4 +1,4 @@
-//! Uses a bucket's feed for incremental backups, so that the cluster's work follows what has changed.
+//! Finds the keys for an incremental backup in the change feed, which avoids listing the whole bucket.
 
 use std::{collections::BTreeSet, iter, time::Duration};
 
@@ -14,12 +14,12 @@ use super::{
 };
 use crate::cli::terminal::output::note;
 
-/// With more changed keys than this, a listing is no dearer, and needs less memory.
+/// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
-/// The feed is given up after this many pages in a row that are stalled.
+/// After this many consecutive stalled feed pages, the backup lists the whole bucket instead.
 const STALLED_PAGES_MAX: u32 = 20;
 
-/// Returns a cursor for all that changes from now on. `None` if the bucket has no feed, or that fails.
+/// Returns a feed cursor for all future changes. `None` if the bucket has no feed, or the request fails.
 pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
     let mut feed = Some(client.feed(&bucket.name))
         .filter(|_| bucket.feed_ms > 0)?
@@ -28,14 +28,14 @@ pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<C
     Some(feed.next().await.ok()?.cursor)
 }
 
-/// Returns the keys that have changed since the newest backup of `chain`, and the cursor after them. `None`
-/// if the feed cannot tell. The bucket must then be listed.
+/// Returns the keys that have changed since the newest backup of `chain`, and the new feed cursor. Returns
+/// `None` if the change feed is unusable, in which case the caller must list the whole bucket.
 pub(super) async fn since_backup(
     client: &Client,
     chain: &BackupChain,
     bucket: &BucketInfo,
 ) -> Option<(BTreeSet<KeyPosition>, Cursor)> {
-    // The feed reports late that a part of a counter has expired, and the earlier backup has only the sum.
+    // A counter changes when increments expire. The feed reports that late, and the base has only the total.
     if bucket.mode == Mode::Counter {
         return None;
     }
@@ -53,7 +53,7 @@ pub(super) async fn since_backup(
             Ok(page) => page,
             Err(error) => break error.code().to_string(),
         };
-        // A silent node may have a write that the earlier backup has missed, and that is acknowledged by now.
+        // An unresponsive node may hold a write that the base backup missed and that is now acknowledged.
         if !page.unresponsive.is_empty() {
             break format!("no response from {}", page.unresponsive.join(", "));
         }
@@ -76,8 +76,8 @@ pub(super) async fn since_backup(
     None
 }
 
-/// Returns what a listing would: the keys of the earlier backups, and the changed ones, whose digest is that
-/// of no values. Each comes with the cursor of a listing that has stopped there.
+/// Emulates a bucket listing by merging the base backups' keys with the `changed` keys. Changed keys get the
+/// digest 0 (no values), which forces a read. Each item comes with the listing cursor that resumes after it.
 pub(super) fn listing<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,

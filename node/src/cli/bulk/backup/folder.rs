@@ -1,8 +1,9 @@
 //! The storage of a backup: a directory, or a prefix in an object store. Each file is written as a
 //! whole, atomically and durably.
 //!
-//! Others may be able to write there. So only regular files are opened, never through a link, and no existing
-//! file is written to. The files of an encrypted backup have `.age` after the names that callers use.
+//! Other users may have write access to the directory. For safety, only regular files are opened, symlinks
+//! are not followed, and files are never modified in place. Encrypted files get the suffix `.age`
+//! transparently.
 
 #[cfg(any(feature = "object-store", test))]
 mod environment;
@@ -43,7 +44,7 @@ pub(super) struct Folder {
     name: String,
     files: Files,
     pub(super) keys: Arc<BackupKeys>,
-    /// The end of every stored file's name: [`ENCRYPTED_SUFFIX`], or nothing.
+    /// The suffix of every stored file's name: [`ENCRYPTED_SUFFIX`], or empty.
     suffix: &'static str,
 }
 
@@ -63,7 +64,7 @@ pub(super) struct BackupLock(
 );
 
 impl Folder {
-    /// Opens a backup for reading. The name of its manifest tells whether it is encrypted.
+    /// Opens a backup for reading. Encryption is detected from the manifest's file name.
     pub(super) fn open(target: &Path, keys: &Arc<BackupKeys>) -> Result<Self, Failure> {
         let mut folder = Self::new(target, keys, ENCRYPTED_SUFFIX)?;
         if !folder.has_manifest()? {
@@ -79,7 +80,7 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Opens a backup for writing, and locks it. Only `keys` decides whether it is encrypted.
+    /// Opens a backup for writing, and locks it. The backup is encrypted exactly if `keys` has recipients.
     pub(super) fn create(
         target: &Path,
         keys: &Arc<BackupKeys>,
@@ -128,11 +129,10 @@ impl Folder {
         Ok(self.size(FINISHED_MANIFEST)?.is_some() || self.size(UNFINISHED_MANIFEST)?.is_some())
     }
 
-    /// Returns the name under which a file is stored.
     fn stored_name(&self, file: &str) -> String {
         assert!(
             !file.contains('/'),
-            "a manifest with such a name is refused"
+            "a manifest with such a name is rejected"
         );
         format!("{file}{}", self.suffix)
     }
@@ -166,8 +166,7 @@ impl Folder {
         }
     }
 
-    /// Creates the directory if necessary, and locks it. Refuses a directory that has files, unless
-    /// one of them is a manifest.
+    /// Creates the directory if necessary, and locks it. Rejects a non-empty directory without a manifest.
     fn lock(&self) -> Result<BackupLock, Failure> {
         let Some(path) = self.directory() else {
             return Ok(BackupLock(None));
@@ -199,7 +198,6 @@ impl Folder {
         }
     }
 
-    /// Checks that a directory is empty or holds a backup.
     fn check_empty_or_backup(&self, path: &Path) -> Result<(), Failure> {
         let files = fs::read_dir(path).map_err(|error| self.io_failure("", &error))?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
@@ -243,8 +241,7 @@ impl Folder {
         }
     }
 
-    /// Returns the content of a file, or `None` if it does not exist. Reads at most `bytes_max` stored bytes,
-    /// so the end of a longer file is missing.
+    /// Returns the content of a file, truncated to `bytes_max` stored bytes, or `None` if it does not exist.
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Failure> {
         let file = &self.stored_name(file);
         let read = match &self.files {
@@ -304,15 +301,15 @@ impl Folder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// Opens the earlier backup that [`base_reference`](Self::base_reference) has named, if it is beside this one.
-    /// A manifest may lead nowhere else.
+    /// Opens a base backup by its [`base_reference`](Self::base_reference). The name comes from an untrusted
+    /// manifest, so it must refer to a backup in the same parent directory.
     pub(super) fn open_base(&self, name: &str) -> Result<Self, Failure> {
         let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
         let escapes = match self.directory() {
             Some(_) => path.is_symlink(),
-            // In `s3://NAME`, the name would be another bucket. URLs can also disguise `..` and `/`.
+            // Directly below `s3://`, the name would select another S3 bucket. URLs can hide `..` and `/`.
             None => {
                 parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name
             }

@@ -1,12 +1,12 @@
 //! The manifest of a backup, `backup.json`. It is written last, and lists all other files.
 //!
-//! A backup is a directory. Each bucket has numbered pairs of files: `carts.1.jsonl.gz` has the
-//! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be named.
-//! While a backup is written, its manifest is called `unfinished.json`, and says where an interrupted
-//! backup continues.
+//! A backup is a directory. Each bucket has numbered pairs of files: `carts.1.jsonl.gz` holds the records,
+//! one per line, and the index `carts.1.keys.gz` holds their keys, so that corrupt records can be identified.
+//! While a backup is being written, its manifest is called `unfinished.json`, and records where to resume
+//! after an interruption.
 //!
-//! A manifest is untrusted input. [`Manifest::parse`] checks all that becomes a file name, is printed, or is
-//! added up.
+//! A manifest is untrusted input. [`Manifest::parse`] validates every field that is used in a file name,
+//! printed or summed.
 
 use std::collections::BTreeSet;
 
@@ -21,11 +21,11 @@ use crate::cli::{failure::Failure, terminal::quoting::show_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT_VERSION: u32 = 1;
-/// The most that is read of a manifest. It has about 300 bytes for each 16 MiB of records.
+/// The size limit for reading a manifest. A manifest grows by about 300 bytes per 16 MiB of records.
 const BYTES_MAX: u64 = 64 << 20;
-/// The most that is written, which leaves room for encryption.
+/// The size limit for writing a manifest. It is lower, to allow for the overhead of encryption.
 const TEXT_BYTES_MAX: usize = 63 << 20;
-/// The limit of all counts in a manifest together, so that no sum overflows.
+/// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
 const COUNTS_MAX: u64 = 1 << 52;
 
 /// The table of contents of a backup.
@@ -47,7 +47,7 @@ pub(super) struct Manifest {
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<BaseBackupRef>,
-    /// The public keys to which the files are encrypted. An interrupted backup continues only with the same.
+    /// The public keys to which the files are encrypted. Resuming a backup requires the same keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) recipients: Vec<String>,
     /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
@@ -88,7 +88,7 @@ pub(super) struct BucketBackup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "next")]
     pub(super) resume_at: Option<ResumePoint>,
-    /// A cursor of the bucket's feed from before its values were read, if it has one.
+    /// The change feed's position before the bucket was read, where the next incremental backup starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "feed")]
     pub(super) feed_cursor: Option<String>,
@@ -143,7 +143,7 @@ impl ResumePoint {
     }
 }
 
-/// Returns the files that a manifest names, or `None` if it is refused. It is public for the fuzz target.
+/// Returns the names of the files that a manifest lists, or `None` if it is invalid. Public for fuzzing.
 pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
     let manifest = Manifest::parse(manifest).ok()?;
     let pairs = manifest.buckets.iter().flat_map(|part| &part.files);
@@ -154,7 +154,7 @@ pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
     )
 }
 
-/// Returns the key in base64, and after a colon the sort key, if there is one.
+/// Encodes a name as `KEY` or `KEY:SORT_KEY`, with both parts in base64.
 pub(super) fn encode_name(name: &Name) -> String {
     let both = format!("{}:{}", encode(&name.key), encode(&name.sort));
     both.trim_end_matches(':').to_owned()
@@ -173,8 +173,8 @@ fn decode(text: &str) -> Bytes {
     STANDARD.decode(text).unwrap_or_default().into()
 }
 
-/// The position of a key in a backup. Files are sorted as a listing is: by ring token, in a sorted bucket
-/// then by the key's length, and then by key and sort key.
+/// The position of a key in a backup. Files have the same order as listings: by ring token, then by key
+/// length (only in sorted buckets), then by key and sort key.
 pub(super) type KeyPosition = ((Token, usize), Name);
 
 impl Manifest {
@@ -235,7 +235,7 @@ impl Manifest {
         let corrupt = |error: String| {
             Failure::new(
                 ErrorCode::Internal,
-                format!("{at} is damaged: {}", show_key(error.as_bytes())),
+                format!("{at} is corrupt: {}", show_key(error.as_bytes())),
             )
         };
         let FormatHeader { format, checksum } =
@@ -252,7 +252,7 @@ impl Manifest {
             .unwrap_or_default();
         if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
             let message = format!(
-                "{at} is damaged: its checksum does not match. If you can repair the file by \
+                "{at} is corrupt: its checksum does not match. If you can repair the file by \
                  hand, also delete the line with the checksum"
             );
             return Err(Failure::new(ErrorCode::Internal, message));
@@ -260,7 +260,7 @@ impl Manifest {
         Self::parse(&bytes).map_err(corrupt).map(Some)
     }
 
-    /// Parses the text of a manifest, and refuses what no backup writes.
+    /// Parses a manifest, and rejects unsafe names, control characters and implausible counts.
     fn parse(bytes: &[u8]) -> Result<Self, String> {
         let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         let names = manifest.buckets.iter().map(|part| &part.settings.name);
@@ -343,7 +343,7 @@ impl Manifest {
         parts.find(|part| part.settings.name == bucket)
     }
 
-    /// Returns what determines the order of a bucket's keys: the seed, and whether the bucket is sorted.
+    /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
     pub(super) fn key_order(&self, bucket: &str) -> (u32, bool) {
         (
             self.seed,
@@ -358,7 +358,7 @@ impl Manifest {
     }
 }
 
-/// Checks that names differ, and can be part of a file's name.
+/// Checks that the names are unique and safe to use in file names.
 fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut seen = BTreeSet::new();

@@ -1,7 +1,7 @@
 //! Reads the records of a bucket from a backup and the earlier backups that it builds on.
 //!
-//! A compressed file is read whole, and decompressed one line at a time. Files and lines have limits, because
-//! a few bytes of gzip can stand for gigabytes.
+//! A compressed file is read into memory, and decompressed one line at a time. Files and lines have size
+//! limits, as a defence against decompression bombs.
 
 use std::{
     cell::RefCell,
@@ -34,12 +34,12 @@ use crate::cli::{
 
 /// The special hash value that marks a key as deleted in a backup's index file.
 pub(super) const DELETED_HASH: u64 = 0;
-/// The most that is read of a record file, and of an index file. Old releases wrote large ones.
+/// The size limits for reading a record file and an index file. Old releases wrote large files.
 const RECORD_FILE_BYTES_MAX: u64 = 2 << 30;
 const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
-/// More than the lines of a block without its last one, and more than the block's line in the index.
+/// An upper bound on a block's uncompressed size (excluding its last line), and on its line in the index.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// How the line of a record begins.
+/// The prefix of every record's JSON line.
 const RECORD_START: &[u8] = b"{\"key";
 
 /// The options of every command that reads a backup.
@@ -61,7 +61,7 @@ impl ChainArgs {
         Folder::open(target, &Arc::new(keys))
     }
 
-    /// Opens a finished backup, and all that it builds on.
+    /// Opens a finished backup and all its base backups.
     pub(super) fn open(&self, target: &Path) -> Result<BackupChain, Failure> {
         let folder = self.folder(target)?;
         let manifest = Manifest::open(&folder)?;
@@ -85,7 +85,7 @@ pub(super) struct IndexEntry {
 /// The result of reading one record from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoredRecord {
-    /// The record is undamaged. A record without siblings marks a deleted key.
+    /// The record is intact. A record without siblings marks a deleted key.
     Intact(BulkRecord),
     /// The record cannot be read.
     Corrupt,
@@ -117,12 +117,12 @@ pub(super) struct BackupChain {
     index_failure: OnceLock<Failure>,
 }
 
-/// The damage that was found in the files of a bucket.
+/// The corruption found in the backup files of a bucket.
 #[derive(Debug, Default)]
 pub(super) struct BackupCorruption {
-    /// The number of damaged records whose keys are unknown, because the index is damaged too.
+    /// The number of corrupt records whose keys are unknown, because the index is corrupt too.
     pub(super) unknown_keys: u64,
-    /// The damaged or missing files.
+    /// The corrupt or missing files.
     pub(super) files: Vec<String>,
 }
 
@@ -134,8 +134,8 @@ impl BackupChain {
         }
     }
 
-    /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
-    /// or else is beside its successor.
+    /// Opens the chain of base backups of `manifest`, if any. Each base is looked up among the user's `bases`
+    /// first, and then in the parent directory of the backup that refers to it.
     pub(super) fn open_bases(
         folder: &Folder,
         manifest: &Manifest,
@@ -158,7 +158,7 @@ impl BackupChain {
             };
             if !seen.insert(since.id.clone()) {
                 let message = format!(
-                    "the backup in {} is damaged: its chain of base backups forms a cycle",
+                    "the backup in {} is corrupt: its chain of base backups forms a cycle",
                     folder.name()
                 );
                 return Err(Failure::new(ErrorCode::Internal, message));
@@ -170,13 +170,12 @@ impl BackupChain {
         }
     }
 
-    /// The newest backup.
     pub(super) fn newest(&self) -> &Manifest {
         &self.layers[0].1
     }
 
-    /// Returns the backups of a bucket, the newest first, back to the last change in the order of its keys.
-    /// Files in different orders cannot be merged, so the backup after such a change has all keys.
+    /// Returns the backups of a bucket, newest first, as long as they have the same key order. Files with
+    /// different orders cannot be merged, so the first backup after a change of order is a full one.
     pub(super) fn layers_of<'a>(
         &'a self,
         bucket: &'a str,
@@ -239,8 +238,8 @@ impl BackupChain {
         }
     }
 
-    /// Returns the newest record of each key of a bucket, sorted by ring token and key. Adds all
-    /// damage that it meets to `corruption`.
+    /// Returns the newest record of each key of a bucket, sorted by ring token and key. Corrupt files and
+    /// lost records are added to `corruption`.
     pub(super) fn records<'a>(
         &'a self,
         bucket: &'a str,
@@ -254,7 +253,7 @@ impl BackupChain {
             records
                 .map(move |entry| entry.map(|(key, found)| (manifest.position(bucket, key), found)))
         });
-        // A base backup may have outdated values of the keys that the cluster could not read.
+        // Omit the keys that the newest backup could not read, because their base values may be stale.
         let unreadable = self
             .newest()
             .bucket(bucket)
@@ -288,7 +287,7 @@ pub(super) fn check_reusable(
             continue;
         };
         let message = format!(
-            "{} is damaged or missing; {advice}",
+            "{} is corrupt or missing; {advice}",
             folder.display_path(&corrupt)
         );
         return Err(Failure::new(ErrorCode::Internal, message));
@@ -345,9 +344,9 @@ fn has_hash(bytes: &[u8], hash: &str) -> bool {
     blake3::hash(bytes).to_string() == hash
 }
 
-/// Returns a compressed record file; nothing if it is missing.
+/// Returns a compressed record file, or empty bytes if it is missing.
 fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
-    // One byte more shows that a file has grown.
+    // Read one extra byte, to detect a file that is longer than expected.
     let bytes_max = pair.bytes.min(RECORD_FILE_BYTES_MAX) + 1;
     Ok(folder
         .read(&pair.records_file(), bytes_max)?
@@ -355,18 +354,18 @@ fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
         .into())
 }
 
-/// Returns a compressed index file, if its hash is right.
+/// Returns a compressed index file. Fails if it is missing or its hash does not match.
 fn index_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
     let file = pair.keys_file();
     let bytes = folder.read(&file, INDEX_FILE_BYTES_MAX)?;
     let intact = bytes.filter(|bytes| has_hash(bytes, &pair.keys_blake3));
     intact.map(Bytes::from).ok_or_else(|| {
-        let message = format!("{} is damaged or missing", folder.display_path(&file));
+        let message = format!("{} is corrupt or missing", folder.display_path(&file));
         Failure::new(ErrorCode::Internal, message)
     })
 }
 
-/// Returns a compressed index file, if it also lists as many keys as the manifest says, and no block twice.
+/// Like [`index_file`], but also checks the key count against the manifest, and that block offsets increase.
 fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
     let index = index_file(folder, pair).ok()?;
     let mut left = pair.records;
@@ -399,9 +398,9 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
     })
 }
 
-/// Reads a file of records. If the file is damaged, reads each block separately, and checks its
-/// records against the index. `corruption` is complete when the iterator has ended. `None` stands for lost
-/// records whose keys are unknown.
+/// Reads a record file. If the file is corrupt, decodes each block separately and checks its records against
+/// the index. Yields `None` for lost records whose keys are unknown. `corruption` is complete only after the
+/// iterator is exhausted.
 fn read<'a>(
     folder: &Folder,
     pair: &FilePair,
@@ -441,7 +440,7 @@ fn read<'a>(
             .files
             .push(folder.display_path(&pair.keys_file())),
     }
-    // Each record counts as lost until it has been read.
+    // The index is unusable. Count all records as lost, and subtract each one that can be read.
     corruption.borrow_mut().unknown_keys += pair.records;
     let records = records_in(intact_blocks(&data)).chain([None]);
     Box::new((0..pair.records).zip(records).map(move |(_, record)| {
@@ -473,7 +472,7 @@ fn intact_blocks(data: &Bytes) -> Bytes {
     data.slice(..data.len() - rest.len())
 }
 
-/// Reads one block of a damaged file.
+/// Recovers the intact records from one block of a corrupt file.
 fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
     let mut block = HashMap::new();
     let mut bytes = 0;
@@ -490,7 +489,7 @@ fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredReco
         }
     }
     let found = keys.into_iter().map(|(key, IndexEntry { hash, .. })| {
-        // Check the hash: the gzip decoder may return garbage before it notices the damage.
+        // Check the hash: the gzip decoder may return garbage before it detects the corruption.
         let record = block.remove(&key).filter(|record| match hash {
             DELETED_HASH => record.siblings.is_empty(),
             hash => xxh3_64(&record.to_line()) == hash,
@@ -507,8 +506,8 @@ fn has_valid_length(name: &Name) -> bool {
     name.key.len() <= KEY_BYTES_MAX && name.sort.len() <= SORT_BYTES_MAX
 }
 
-/// Returns lines with their newline, up to an error. A line is returned empty if it exceeds `bytes_max`, or
-/// if it is long and not a record.
+/// Yields lines including their newline, and stops at the first read error. A line is replaced by an empty
+/// one if it exceeds `bytes_max`, or if it exceeds [`BLOCK_BYTES_MAX`] and is not a record.
 fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
     let mut text = BufReader::new(text);
     iter::from_fn(move || {

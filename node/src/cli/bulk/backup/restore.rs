@@ -1,4 +1,4 @@
-//! `quorate restore`: brings a backup into a cluster of any size.
+//! `quorate restore`: restores a backup into a cluster of any size.
 //!
 //! A repeated restore compares every key with the cluster again, because clients may have changed the
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
@@ -48,10 +48,10 @@ use crate::cli::{
     },
 };
 
-/// The maximum number of keys that are listed because they could not be written.
+/// The maximum number of failed keys that the text output lists for each bucket.
 const FAILURES_SHOWN: usize = 10;
 
-/// Bring the buckets of a backup into this cluster.
+/// Restore the buckets of a backup into this cluster.
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are command-line flags")]
 pub(crate) struct RestoreArgs {
@@ -85,7 +85,7 @@ pub(crate) struct RestoreArgs {
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
 struct Destination<'a> {
-    /// The replicas of the bucket, if the restore creates it.
+    /// The replication settings to use if the restore creates the bucket.
     replicas: Replication,
     backup: &'a BucketBackup,
     /// The bucket in this cluster, if it exists.
@@ -95,8 +95,7 @@ struct Destination<'a> {
 }
 
 impl RestoreArgs {
-    /// Runs the restore. The writes of one key are repeated for `retry_for`, or without end if it
-    /// is `None`.
+    /// Runs the restore. Each key's writes are retried for `retry_for`, or indefinitely if it is `None`.
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -106,9 +105,9 @@ impl RestoreArgs {
         let began = Instant::now();
         let chain = self.chain.open(&self.target)?;
         let dests = self.destinations(client, &chain).await?;
-        // Only some restores need their start time. `--replace` keeps values written after it. Writes to
-        // last-write-wins buckets are backdated before it. Version numbers in strong buckets derive from it.
-        // A dry run tells by it which keys have expired.
+        // Fetch the cluster time only if the restore needs its start time: `--replace` keeps newer values,
+        // last-write-wins writes are backdated to before the start, strong buckets derive version numbers
+        // from it, and a dry run uses it to find expired keys.
         let is_timed = dests
             .iter()
             .any(|dest| dest.backup.settings.mode != Mode::Siblings);
@@ -120,7 +119,7 @@ impl RestoreArgs {
         let mut access = Box::pin(self.plan_access(client, &chain, retry_for)).await?;
         Box::pin(check_allowed(client, retry_for)).await?;
         if !self.dry_run {
-            // Revoked credentials must never see the restored data.
+            // Apply the access rules first, so that revoked credentials can never read the restored data.
             Box::pin(access.apply(client, retry_for)).await?;
         }
         for warning in &access.warnings {
@@ -222,11 +221,11 @@ impl RestoreArgs {
                 .iter()
                 .all(|(user, grant)| saved.grants.get(user) == Some(grant))
                 && Checkpoint::is_interrupted(client, &default, &input).await;
-        // The grants in a base backup may have been removed since.
+        // Never restore a base backup's grants automatically: they may have been removed since.
         let has_grants = source.id == manifest.id && !saved.grants.is_empty();
         let mut is_new = is_whole && !is_original && has_grants && has_no_own_grants;
         for BucketInfo { name, .. } in client.admin().buckets().await? {
-            // An operator may have tried the successor of a lost cluster with a bucket of another name.
+            // A recreated cluster still counts as new if its only data is in unrelated test buckets.
             if is_new
                 && (!is_recreated
                     || manifest.bucket(&name).is_some()
@@ -256,7 +255,7 @@ impl RestoreArgs {
         Ok(plan)
     }
 
-    /// Names what this command writes of a bucket, for its checkpoint.
+    /// Returns the string that identifies this restore in a checkpoint: backup, bucket and options.
     fn checkpoint_name(&self, chain: &BackupChain, part: &BucketBackup) -> String {
         format!(
             "{:?}",
@@ -311,7 +310,7 @@ impl RestoreArgs {
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             check_name(name)?;
-            // The list lacks the ids of the buckets.
+            // Fetch the bucket individually, because the bucket list omits ids.
             let bucket = if existing.iter().any(|bucket| bucket.name == *name) {
                 Some(client.admin().bucket(name).await?)
             } else {
@@ -403,8 +402,8 @@ impl RestoreArgs {
         let settings = &dest.backup.settings;
         let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
         let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        // In the bucket that was backed up, versions increase as with any write. Leaving its floor alone lets
-        // single keys be restored during a ring change.
+        // A partial restore into the original bucket need not raise the version floor (the minimum for new
+        // versions), because every write increases the version. This lets it run during a ring change.
         let keeps_floor = self.keys.is_partial()
             && dest.bucket.as_ref().is_some_and(|bucket| {
                 incarnation(bucket).is_some()
@@ -449,7 +448,7 @@ impl RestoreArgs {
             }
             Some(bucket) => bucket.clone(),
         };
-        // The response to a change lacks the id, which names the checkpoint and reveals a dropped bucket.
+        // Responses to bucket changes omit the id, which we need for the checkpoint and to detect a drop.
         bucket.id = match &dest.bucket {
             Some(existing) => existing.id,
             None => client.admin().bucket(dest.name).await?.id,
@@ -547,7 +546,7 @@ impl RestoreArgs {
             if corruption.unknown_keys == 0 {
                 counts.missing.push(key);
             } else {
-                // The key may be among those whose names are lost.
+                // The key may be one of the corrupt records whose keys are unknown.
                 totals.count_corrupt(&settings.name, key);
             }
         }
@@ -619,7 +618,7 @@ impl RestoreArgs {
     }
 }
 
-/// Identifies the cluster of a bucket. A cluster has no incarnation before its configuration first changes.
+/// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
 fn incarnation(bucket: &BucketInfo) -> Option<u64> {
     bucket
         .version_bound
@@ -632,8 +631,8 @@ async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
     Ok(keys.next().await.transpose()?.is_some())
 }
 
-/// Fails if the user's role rules out restore requests. A node checks it before it looks up the bucket, so a
-/// request without a bucket reveals this before anything has been changed.
+/// Fails if the user's role does not allow restore requests. A node checks the role before it looks up the
+/// bucket, so a probe with an empty bucket name tests the permission without changing anything.
 async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
     let tally = BulkTally::default();
     let mut backoff = Backoff::new(&tally, retry_for);
@@ -646,7 +645,7 @@ async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(
     Ok(())
 }
 
-/// Returns the summary line that a restore without failures prints last. `whole` names what it has read.
+/// Returns the final line of a successful restore. `whole` describes its scope, such as "the backup".
 fn summary_line(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
     let sum = |count: fn(&RestoreCounts) -> u64| {
         rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()

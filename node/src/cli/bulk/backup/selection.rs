@@ -16,7 +16,7 @@ pub(super) struct SelectionArgs {
     prefix: Option<OsString>,
 }
 
-/// The keys or the prefix to restore, and whether each was found. An empty selection takes every key.
+/// The keys or the prefix to restore, and whether each was found. An empty selection matches every key.
 pub(super) struct Selection {
     matched: BTreeMap<Bytes, bool>,
     prefix_bytes: Option<usize>,
@@ -39,7 +39,7 @@ impl SelectionArgs {
 }
 
 impl Selection {
-    /// Notes that the backup has this key. Returns true if the key is selected.
+    /// Returns true if this key of the backup is selected, and marks the matching argument as found.
     pub(super) fn matches(&mut self, Name { key, .. }: &Name) -> bool {
         let compared = key.get(..self.prefix_bytes.unwrap_or(key.len()));
         if let Some(found) = compared.and_then(|key| self.matched.get_mut(key)) {

@@ -1,4 +1,4 @@
-//! Counts the contents of a backup, and reports the damaged keys and files.
+//! Counts the keys and values of a backup, and reports the corrupt keys and files.
 
 use std::time::Instant;
 
@@ -12,9 +12,9 @@ use super::{
 };
 use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 
-/// The maximum number of damaged keys that the text output lists.
+/// The maximum number of corrupt keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
-/// Damaged keys are named up to this number, and up to this size of their names. Further ones are counted.
+/// Limits on the number and total size of the corrupt keys that are listed. Further keys are only counted.
 pub(super) const LISTED_KEYS_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 16 << 20;
 
@@ -69,7 +69,7 @@ impl BackupTotals {
         }
     }
 
-    /// Returns the exit code: 1 if anything is missing or damaged.
+    /// Returns the exit code: 1 if anything is missing or corrupt.
     pub(super) fn exit_code(&self) -> u8 {
         u8::from(
             !self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty(),
@@ -87,31 +87,31 @@ impl BackupTotals {
         })
     }
 
-    /// Returns the lines that list the damaged files and keys.
+    /// Returns the lines that list the corrupt files and keys.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         lines.extend(
             self.corrupt_files
                 .iter()
-                .map(|file| format!("damaged file: {file}")),
+                .map(|file| format!("corrupt file: {file}")),
         );
         let keys = self.corrupt.iter().take(KEYS_SHOWN);
-        lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_name(key))));
+        lines.extend(keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", show_name(key))));
         if self.corrupt.len() > KEYS_SHOWN {
             let more = self.corrupt.len() - KEYS_SHOWN;
             lines.push(format!(
-                "{more} more keys are damaged; use --output json to list them"
+                "{more} more keys are corrupt; use --output json to list them"
             ));
         }
         if self.corrupt_unlisted != 0 {
             lines.push(format!(
-                "{} further keys are damaged, too many to list",
+                "{} further keys are corrupt, too many to list",
                 self.corrupt_unlisted
             ));
         }
         if self.corrupt_unnamed != 0 {
             lines.push(format!(
-                "{} more keys are damaged, and their names are unreadable. Values in a base backup \
+                "{} more keys are corrupt, and their names are unreadable. Values in a base backup \
                  that they may have replaced are not restored",
                 self.corrupt_unnamed
             ));

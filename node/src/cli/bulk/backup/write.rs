@@ -22,7 +22,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// Lines are compressed in blocks of about this size, so that a damaged byte destroys only one block.
+/// Lines are compressed in blocks of about this size, so that a corrupt byte destroys only one block.
 const BLOCK_BYTES: usize = 64 << 10;
 /// A backup file is closed after about this many uncompressed bytes. A resumed backup then has to
 /// redo only the file that was open.
@@ -148,8 +148,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         if page.cursor.is_none() {
             self.mark_deleted_before(None)?;
         }
-        // Without all keys of the base, the deletion markers are wrong. A resumed backup would keep them
-        // if the manifest listed their file.
+        // If an index of the base backup was unreadable, deletion markers are missing. Fail before the
+        // manifest lists this file, because a resumed backup would keep it.
         self.base.map_or(Ok(()), BackupChain::check_indexes)?;
         match page.cursor {
             Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX => {
@@ -190,7 +190,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         if self.lines.len() >= BLOCK_BYTES {
             self.end_block()?;
         }
-        // One page may bring any number of deletions, and readers limit the size of a file.
+        // Split the file: a page can cause any number of deletion markers, and readers limit the file size.
         if self.bytes >= 4 * FILE_BYTES {
             self.write_files()?;
         }

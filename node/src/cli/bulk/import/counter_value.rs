@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-/// Returns the text of the count. `key_fields` are the fields or JSON pointers of key and sort key. Without
-/// any, `value` is the count. Otherwise it is a JSON object, and the count is its only other field.
+/// Extracts the count from `value`, a JSON object with exactly one field besides `key_fields` (the names or
+/// JSON pointers of the key and sort key). If `key_fields` is empty, all of `value` is the count.
 pub(super) fn extract_count(value: &Bytes, key_fields: &[String]) -> Result<Bytes, String> {
     if key_fields.is_empty() {
         return Ok(value.clone());

@@ -1,7 +1,7 @@
-//! Recognises files that only look like lines of key, tab and value.
+//! Detects input formats that could be mistaken for TSV lines of key and value.
 //!
-//! The checks guess from the beginning of a file. Only a snapshot of Redis is certain enough to be read
-//! as such. The other checks stop the import, so that the user can name the format.
+//! The checks are heuristics on the beginning of the file. Only a Redis snapshot is detected reliably enough
+//! to be imported automatically. The other checks stop the import, so that the user can specify the format.
 
 use serde::de::IgnoredAny;
 
@@ -10,7 +10,7 @@ use super::row_parser::BYTE_ORDER_MARK;
 /// The number of rows that are sampled to guess whether the first line is a header.
 const SAMPLE_ROWS: usize = 20;
 
-/// Whether the checks have a whole line to look at, or two if the first one may be a header.
+/// Whether `head` is long enough for format detection: one line, or two if the first may be a header.
 pub(super) fn has_enough_input(head: &[u8]) -> bool {
     match head.split(|byte| *byte == b'\n').take(3).count() - 1 {
         0 => false,
@@ -28,18 +28,18 @@ pub(super) fn is_pretty_json(head: &[u8]) -> bool {
     let mut values = serde_json::Deserializer::from_slice(head).into_iter::<IgnoredAny>();
     match values.next() {
         Some(Ok(_)) => head[..values.byte_offset()].contains(&b'\n'),
-        // A truncated line and one whole line can also look like the start of one value.
+        // Require three lines: a truncated JSON line followed by a valid one can also parse this far.
         Some(Err(error)) => error.is_eof() && error.line() > 2,
         None => false,
     }
 }
 
-/// Whether the file begins with the header of a snapshot, and goes on in binary.
+/// Whether the file begins with an RDB header followed by binary data.
 pub(super) fn is_redis_snapshot(head: &[u8]) -> bool {
     quorate_redis::rdb::is_snapshot(head) && !is_text(head)
 }
 
-/// Whether the file has the commands of an append-only file of Redis, or is the manifest of its parts.
+/// Whether the file is a Redis append-only file (AOF), or the manifest of a multi-part AOF.
 pub(super) fn is_append_only(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(head);
     let mut lines = text.lines().filter(|line| !line.starts_with("#TS:"));
@@ -53,7 +53,7 @@ pub(super) fn is_append_only(head: &[u8]) -> bool {
         || is_length(first, '*') && lines.next().is_some_and(|line| is_length(line, '$'))
 }
 
-/// Whether the bytes are UTF-8 without zeros. The last character may be incomplete.
+/// Whether the bytes are UTF-8 without NUL bytes. The last character may be incomplete.
 pub(super) fn is_text(head: &[u8]) -> bool {
     let invalid = std::str::from_utf8(head).err();
     invalid.is_none_or(|error| error.error_len().is_none()) && !head.contains(&0)

@@ -1,7 +1,7 @@
-//! Takes the lines of an import in chunks, writes their new keys in pages, and passes the rest to workers.
+//! Reads an import in chunks of lines, writes new keys in batches, and passes the other lines to workers.
 //!
-//! Lines with the same key are written in order: only the first one can be in a page, and the others go to
-//! one worker after that page has ended.
+//! Lines with the same key are written in order: only the first can be part of a write batch, and the others
+//! all go to the same worker after that batch has finished.
 
 use std::{
     collections::HashSet,
@@ -33,9 +33,9 @@ use crate::cli::{
 const WORKER_QUEUE_LINES: usize = 8;
 /// The memory budget for the lines that workers hold, in KiB.
 const MEMORY_BUDGET_KIB: u32 = 16 << 10;
-/// The number of lines that are taken from the reading thread at once, so that it is seldom woken.
+/// The number of lines taken from the reader thread per call, to reduce wake-ups.
 const LINES_AT_ONCE: usize = 512;
-/// How long a line from a slow pipe waits for its chunk to fill.
+/// The longest wait for more lines from a slow pipe, before a partial chunk is written.
 const CHUNK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Writes all lines. Fails only at an error that would affect every further line.
@@ -61,13 +61,13 @@ pub(super) async fn write_all(
     };
     loop {
         if let Some(end) = chunk.end {
-            // The lines before a read error are valid.
+            // Even if the input ended with a read error, write the lines before it.
             dispatcher.write(chunk.lines).await?;
             dispatcher.finish().await?;
             return end;
         }
         chunk = if chunk.bytes > 2 * CHUNK_BYTES {
-            // There is no memory for reading ahead of a huge line.
+            // After a huge line, finish all writes before reading more, to bound the memory use.
             dispatcher.write(chunk.lines).await?;
             drop(dispatcher.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             Chunk::read(run, &mut lines).await
@@ -78,12 +78,12 @@ pub(super) async fn write_all(
     }
 }
 
-/// Consecutive valid lines.
+/// A group of consecutive valid input lines that are dispatched together.
 #[derive(Default)]
 struct Chunk {
     lines: Vec<ImportLine>,
     bytes: usize,
-    /// How the input has ended, if this is its last chunk.
+    /// Set in the last chunk: `Ok` at the end of the input, or the read error.
     end: Option<Result<(), Failure>>,
 }
 
@@ -132,10 +132,10 @@ struct Dispatcher<'a> {
 
 impl Dispatcher<'_> {
     async fn write(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
-        // Setting a counter takes several requests.
+        // Counters cannot use write batches, because setting one takes several requests.
         let mut uses_batches = self.run.bucket.mode != Mode::Counter;
         if self.seen_keys.len() >= SEEN_KEYS_MAX {
-            // Any line may now repeat a key that a worker has yet to write, and must not overtake it.
+            // Duplicate keys can no longer be detected, so drain the workers to keep each key's order.
             drop(self.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             uses_batches &= !self.worker.has_postponed_lines();
         }
@@ -168,7 +168,7 @@ impl Dispatcher<'_> {
                 BatchResult::Pending(retry_id) => Some((line, repeats_key, retry_id)),
             })
             .collect();
-        // Retries go first. Each is the first line of its key.
+        // Queue retries first. That preserves the order per key, because each is its key's first line.
         left.sort_by_key(|(.., retry_id)| retry_id.is_none());
         for (line, repeats_key, retry_id) in left {
             let permit = self

@@ -6,9 +6,9 @@
 //! Columns that are missing at the end of a row are empty. A cell is text, unless `--number` names its
 //! column.
 //!
-//! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
-//! lines are skipped. Only the lines of a table may end with CR alone. Input that is valid, but probably does
-//! not mean what it says, is imported with a warning.
+//! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty lines are
+//! skipped. A bare CR ends a line only in files with a header. Valid but suspicious input is imported with a
+//! warning.
 
 use std::{
     collections::BTreeSet,
@@ -39,9 +39,9 @@ use crate::cli::{
 
 /// The number of lines that are read ahead.
 const QUEUE_LINES: usize = 1_024;
-/// The bytes that are read ahead, besides one line.
+/// The maximum bytes read ahead. The last line may exceed this limit.
 const QUEUE_BYTES: usize = 4 << 20;
-/// The most bytes from which the format is detected.
+/// The maximum number of bytes examined to detect the format.
 const SNIFF_BYTES: usize = 1 << 16;
 
 /// The format of a line.
@@ -88,9 +88,9 @@ pub(crate) struct ImportLine {
     /// The number of the line, from 1.
     pub(crate) number: u64,
     pub(crate) key: Name,
-    /// Empty in a record.
+    /// The value of a plain line. Empty for a line of an export, which uses `siblings`.
     pub(crate) value: Bytes,
-    /// The values of a record. Its text is not kept, because that may be six times as long.
+    /// The decoded values of a line of an export. The JSON text is dropped, as it can be six times larger.
     pub(crate) siblings: Vec<BulkSibling>,
 }
 
@@ -121,7 +121,7 @@ impl ImportLine {
         self.key.bytes() + self.value.len() + siblings.sum::<usize>()
     }
 
-    /// Returns about how much memory the line takes, in KiB.
+    /// Returns the line's approximate memory use, in KiB.
     pub(crate) fn memory_kib(&self) -> u32 {
         u32::try_from(1 + self.bytes() / 1024).unwrap_or(u32::MAX)
     }
@@ -180,7 +180,7 @@ impl LineSender {
         (sender, lines)
     }
 
-    /// Queues a line, and blocks until there is room to read another.
+    /// Queues a line, and blocks while the read-ahead limit is reached.
     pub(super) fn send(&mut self, line: LineResult) {
         self.bytes += match &line {
             Ok(Ok(line)) => line.bytes(),
@@ -379,7 +379,7 @@ impl LineReader {
     }
 }
 
-/// Decompresses the input if it begins like gzip. Its first buffer suffices to detect the format.
+/// Decompresses the input if it is gzip. The result's first `fill_buf` returns enough to detect the format.
 pub(super) fn unzipped(input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn BufRead + Send>> {
     let mut input = read_ahead(input, |head| head.len() >= 2)?;
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
@@ -405,7 +405,7 @@ fn read_ahead(
     Ok(Box::new(io::Cursor::new(head).chain(input)))
 }
 
-/// Parses a line of an export. Suggests `--key` only if the line lacks the fields of one.
+/// Parses a line of an export. The error suggests `--key` only if the line is not in the export format.
 fn parse_exported(line: &[u8]) -> Result<BulkRecord, String> {
     BulkRecord::parse(line).map_err(|error| {
         let has = |pointer: &str| matches!(json_pointer::field(line, pointer), Ok(Some(_)));
@@ -509,7 +509,7 @@ fn row_key(
     ))
 }
 
-/// Converts a row to a JSON object, and keeps the order of the columns. Those at `numbers` become numbers.
+/// Converts a row to a JSON object, in column order. `numbers` holds the indices of the numeric columns.
 fn row_to_json(names: &[String], row: &[String], numbers: &[usize]) -> Result<Bytes, String> {
     let mut fields = Vec::new();
     for (at, name) in names.iter().enumerate() {

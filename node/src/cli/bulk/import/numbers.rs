@@ -3,7 +3,7 @@
 use quorate_core::storage::index;
 use quorate_wire::TermKind;
 
-/// Returns a cell as a number of JSON, which allows neither `+5` nor `05` nor `.5`. No digit is rounded.
+/// Converts a cell to a JSON number without rounding. Normalises `+5`, `05` and `.5`, which JSON forbids.
 pub(super) fn json_number(cell: &str) -> Option<String> {
     if cell.is_empty() {
         return Some("null".to_owned());
@@ -18,8 +18,8 @@ pub(super) fn json_number(cell: &str) -> Option<String> {
     index::encode_term(TermKind::Number, json.as_bytes()).map(|_| json)
 }
 
-/// Pads a decimal number to `width` digits before its point. Returns `None` if it has more digits there, has
-/// an exponent, or is no number.
+/// Pads a number to `width` digits before the decimal point. Returns `None` if it is too wide, has an
+/// exponent, or is not a number.
 pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
     let json = json_number(str::from_utf8(text).ok()?.trim())?;
     let magnitude = json.trim_start_matches('-');
@@ -32,7 +32,7 @@ pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
     if !json.starts_with('-') || key.bytes().all(|digit| digit == b'0') {
         return Some(key.to_owned());
     }
-    // The nines' complement reverses the order, and the final `~` puts -1 after -1.5.
+    // For negative numbers, the nines' complement reverses the order, and a final `~` sorts -1 after -1.5.
     let complement = |byte| {
         char::from(if byte == b'.' {
             byte
@@ -46,7 +46,7 @@ pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
     ))
 }
 
-/// Detects numeric sort keys that are not in numeric order as text.
+/// Detects numeric sort keys whose bytewise order may differ from their numeric order.
 #[derive(Default)]
 pub(super) struct NumericOrderCheck {
     /// The number of digits before the point of the first number.

@@ -1,6 +1,6 @@
-//! Reads a snapshot of Redis or Valkey, and turns its keys into the lines of an export.
+//! Reads a Redis or Valkey snapshot, and converts its keys into import lines.
 //!
-//! The file is read twice. The first pass only checks it, so that a damaged snapshot changes nothing.
+//! The file is read twice. The first pass only validates it, so that a corrupt snapshot changes nothing.
 
 use std::{
     fs::File,
@@ -57,7 +57,7 @@ impl SnapshotFile {
         })
     }
 
-    /// Returns how many bytes of the file the current pass has read, and how many there are.
+    /// Returns the position of the current pass and the file size, in bytes.
     pub(super) fn progress(&self) -> Option<(u64, u64)> {
         Some(((&*self.file).stream_position().ok()?, self.size))
     }
@@ -68,7 +68,7 @@ impl SnapshotFile {
         SnapshotReader::new(unzipped(Box::new(input))?).map_err(unreadable)
     }
 
-    /// Reads the whole snapshot, and fails if it is damaged.
+    /// Reads the whole snapshot, and fails if it is corrupt.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         let tally = Arc::new(BulkTally::default());
         let watched = self.clone();
@@ -101,7 +101,7 @@ impl SnapshotFile {
         Ok(())
     }
 
-    /// Starts to read the keys of one database. Returns their lines, and what is known once they have ended.
+    /// Starts reading one database. Returns a channel of lines, and a future for the skipped entries.
     pub(super) fn read(
         self,
         database: u16,
@@ -178,7 +178,7 @@ fn unreadable(error: SnapshotError) -> Failure {
     Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
 }
 
-/// Starts work that blocks. Unlike a blocking task, a thread does not delay the end of the program.
+/// Runs blocking work on a new thread. Unlike `spawn_blocking`, this does not delay the program's exit.
 pub(super) fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, Failure>> {

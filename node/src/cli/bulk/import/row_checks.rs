@@ -4,10 +4,10 @@ use std::{collections::VecDeque, io};
 
 use super::row_parser::{TableRow, TextInput};
 
-/// The most lines that are recognised as the pieces of one row.
+/// The maximum number of lines that are recognised as fragments of one row.
 const ROW_FRAGMENTS_MAX: usize = 16;
 
-/// The rows after the header. A short row is held back until the next rows show whether it is a piece of one.
+/// Reads and checks the rows after the header. Looks ahead after a short row, which may be a fragment.
 pub(super) struct CheckedRows {
     text: TextInput,
     separator: u8,
@@ -72,7 +72,7 @@ impl CheckedRows {
         }
     }
 
-    /// True if a row has three or more lines that are all complete rows. Commas in prose precede a space.
+    /// True if a row spans three or more lines that each look like a row. Ignores ", ", as found in prose.
     fn has_rows_in_quotes(&self, row: &TableRow) -> bool {
         self.columns > 1
             && lines(row).count() > 2
@@ -82,7 +82,7 @@ impl CheckedRows {
             })
     }
 
-    /// Returns a warning if a row is accepted, but may not mean what it says.
+    /// Returns a warning for a row that is valid but suspicious.
     pub(super) fn warning_for(&self, row: &TableRow) -> Option<&'static str> {
         let fields = row.fields.as_ref().ok()?;
         let is_row =

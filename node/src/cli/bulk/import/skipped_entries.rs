@@ -1,4 +1,4 @@
-//! Counts and names what an import has left out of a snapshot.
+//! Counts and reports the entries of a Redis snapshot that an import has skipped.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::cli::terminal::quoting::{quote, show_key};
 
 /// The number of names that are shown for each reason.
 const EXAMPLES_MAX: usize = 5;
-/// Longer names are cut.
+/// Example names are truncated to this length.
 const EXAMPLE_BYTES_MAX: usize = 100;
 
 /// Why a part of a snapshot was left out.
@@ -26,7 +26,7 @@ pub(super) enum Omission {
 }
 
 impl Omission {
-    /// Returns the reason as JSON names it, and as a person reads it.
+    /// Returns the reason's code for JSON output, and its human-readable description.
     fn describe(self, bucket: &BucketInfo) -> (&'static str, String) {
         let (reason, text) = match self {
             Self::Key(SkipReason::Stream) => ("stream", "streams"),
@@ -80,7 +80,7 @@ fn too_large(bucket: &BucketInfo) -> String {
     text
 }
 
-/// For each reason, how much was left out, and the first names.
+/// For each reason, the number of skipped entries and a few example names.
 #[derive(Debug, Default)]
 pub(super) struct SkippedEntries(BTreeMap<Omission, OmissionCount>);
 
@@ -102,7 +102,7 @@ impl SkippedEntries {
         }
     }
 
-    /// Adds keys that expired between their reading and their writing.
+    /// Counts keys that expired after they were read, but before they were written.
     pub(super) fn add_expired(&mut self, count: u64) {
         if count > 0 {
             let expired = Omission::Key(SkipReason::Expired);
@@ -110,7 +110,7 @@ impl SkippedEntries {
         }
     }
 
-    /// Whether the bucket lacks a live key of the chosen database, or a part of one.
+    /// Whether any unexpired key of the selected database was skipped, in whole or in part.
     pub(super) fn has_live_keys(&self) -> bool {
         self.0.keys().any(|omission| match omission {
             Omission::Key(reason) => {

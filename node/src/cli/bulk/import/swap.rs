@@ -1,7 +1,7 @@
-//! `quorate import --swap`: an ordinary import into hidden contents, and then their swap.
+//! `quorate import --swap`: imports into a new, hidden generation of the bucket, and then makes it current.
 //!
-//! Every run begins with empty contents of its own. It therefore swaps in only what it has written itself,
-//! whatever an interrupted or concurrent run has done.
+//! Every run starts its own empty generation. It therefore swaps in only its own writes, regardless of any
+//! interrupted or concurrent run.
 
 use std::{pin::pin, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::cli::{
     },
 };
 
-/// For how long the load of a killed command keeps writers out.
+/// The bulk load's lease: how long the bucket keeps rejecting writes if this command is killed.
 const LEASE_MINUTES: u64 = 15;
 const RENEW_EVERY: Duration = Duration::from_mins(3);
-/// How long an interrupted command waits for the answer to the beginning of its load.
+/// How long an interrupted command waits for the response to its `begin_load` request.
 const BEGIN_GRACE: Duration = Duration::from_secs(10);
 
 impl ImportArgs {
@@ -44,7 +44,7 @@ impl ImportArgs {
     }
 }
 
-/// An import that replaces the contents of its bucket.
+/// An import that replaces all data of its bucket.
 struct SwapRun<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
@@ -52,11 +52,11 @@ struct SwapRun<'a> {
 }
 
 impl SwapRun<'_> {
-    /// Loads the file, and swaps if every line was acknowledged. Returns the exit code.
+    /// Imports the file, and swaps generations if every line was acknowledged. Returns the exit code.
     async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
-        // A mistyped name must not replace an open load.
+        // Check the file first, so that a mistyped path does not displace a running bulk load.
         if !self.args.reads_stdin()
             && self
                 .args
@@ -69,7 +69,7 @@ impl SwapRun<'_> {
         admin.bucket(bucket).await?;
         let source = self.client.op_id().to_string();
         let lease = Duration::from_mins(LEASE_MINUTES);
-        // An open load blocks writers, so a signal must not leave one without a word.
+        // Catch signals in order to cancel the bulk load, which would otherwise keep blocking writes.
         let mut signals = Signals::catch()?;
         let mut signalled = pin!(signals.next());
         let mut begun = pin!(self.retry(|| admin.begin_load(bucket, &source, lease)));
@@ -77,12 +77,12 @@ impl SwapRun<'_> {
             biased;
             bulk_load = &mut begun => bulk_load?,
             signal = &mut signalled => {
-                // The load may be open already, and only the answer has the ticket that cancels it.
+                // The bulk load may have begun. Wait for the response, whose ticket is needed to cancel it.
                 let bulk_load = timeout(BEGIN_GRACE, begun).await.ok().and_then(Result::ok);
                 return Ok(self.interrupt(bulk_load.as_ref(), signal).await);
             }
         };
-        // The signal comes first: it may also have ended the pipe's writer, which looks like the input's end.
+        // Check signals first: one may also have killed the pipe's writer, which looks like end of input.
         let result = tokio::select! {
             biased;
             signal = signalled => return Ok(self.interrupt(Some(&bulk_load), signal).await),
@@ -108,7 +108,7 @@ impl SwapRun<'_> {
         }
     }
 
-    /// Ends the command after a signal, and cancels its load. Returns the exit code.
+    /// Cancels the bulk load after a signal, and returns the exit code.
     async fn interrupt(&self, bulk_load: Option<&BulkLoad>, signal: i32) -> u8 {
         let outcome = match bulk_load {
             Some(bulk_load) => self.cancel(bulk_load).await.0,
@@ -152,12 +152,12 @@ impl SwapRun<'_> {
         Ok((report, Some(swapped)))
     }
 
-    /// Renews the lease, until the load is another command's.
+    /// Renews the lease periodically. Returns only if another command's bulk load has replaced this one.
     async fn renew_lease(&self, bulk_load: &BulkLoad) -> Failure {
         let admin = self.client.admin();
         loop {
             sleep(RENEW_EVERY).await;
-            // A renewal also fails just after this command's own swap.
+            // Confirm that another bulk load exists, because a renewal also fails just after our own swap.
             if let Err(error) = admin.renew_load(&self.args.bucket, bulk_load).await
                 && error.code() == ErrorCode::Conflict
                 && let Ok(info) = admin.bucket(&self.args.bucket).await
@@ -170,7 +170,7 @@ impl SwapRun<'_> {
         }
     }
 
-    /// Repeats a request while the cluster cannot serve it, and says once why.
+    /// Retries a request after transient errors, and prints the first error.
     async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = quorate_client::Result<T>>,
@@ -193,13 +193,13 @@ impl SwapRun<'_> {
         }
     }
 
-    /// Cancels the load, so that the bucket accepts writes again. Says what is true afterwards, with a cause
-    /// if the load is still open.
+    /// Cancels the bulk load, so that the bucket accepts writes again. Returns a description of the resulting
+    /// state, and [`Cause::BulkLoad`] if the bulk load is still open.
     async fn cancel(&self, bulk_load: &BulkLoad) -> (String, Option<Cause>) {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program();
-        // The next request shows whether this one has worked.
+        // Ignore errors: the bucket's state, fetched below, shows whether the cancellation worked.
         let _ = admin.cancel_load(bucket, bulk_load).await;
         let Ok(info) = admin.bucket(bucket).await else {
             let text = format!(
@@ -221,7 +221,7 @@ impl SwapRun<'_> {
         {
             let text = format!(
                 "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \
-                 minutes. Run the same command to restart the load, or `{program} bucket \
+                 minutes. Run the same command to restart the bulk load, or `{program} bucket \
                  cancel-load {bucket}` to cancel it"
             );
             (text, Some(Cause::BulkLoad))

@@ -37,7 +37,7 @@ pub(super) struct QueuedLine {
     pub(super) line: ImportLine,
     /// True if an earlier line is known to have the same key.
     pub(super) repeats_key: bool,
-    /// The operation id of the line's write in a page, if its outcome is unknown.
+    /// The operation id to reuse, if the line was sent in a write batch whose outcome is unknown.
     pub(super) retry_id: Option<OpId>,
     pub(super) _permit: OwnedSemaphorePermit,
 }
@@ -54,18 +54,18 @@ enum FirstWrite {
     Expired,
 }
 
-/// What the lines of an import are.
+/// The kind of input that an import's lines come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LineSource {
     /// Each line is a value.
     Values,
     /// Each line is a key with all its siblings.
     Export,
-    /// The lines are like those of an export, but no key comes twice, and no file shows them.
+    /// Lines converted from a Redis snapshot. Like an export, but with unique keys and no real line numbers.
     Snapshot,
 }
 
-/// What all workers of an import share.
+/// The state that all workers of an import share.
 pub(super) struct ImportWorker {
     source: LineSource,
     client: Client,
@@ -75,8 +75,7 @@ pub(super) struct ImportWorker {
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
     /// if the bucket has a time to live.
     op_id_seed: Vec<u8>,
-    /// Writes lines that `export` produced, each a key with all its siblings, and counters. `None` for other
-    /// input.
+    /// Writes whole records (from an export or a snapshot) and counters. `None` for plain values.
     writer: Option<RecordWriter>,
     /// The fields or columns that contain the key and the sort key.
     key_fields: Vec<String>,
@@ -175,12 +174,12 @@ impl ImportWorker {
         Ok(())
     }
 
-    /// True if some worker holds a line back until the end.
+    /// True if any worker has postponed a line until the end of the import.
     pub(super) fn has_postponed_lines(&self) -> bool {
         self.postponed_memory.available_permits() < POSTPONED_KIB
     }
 
-    /// Returns the first write of a line for a page. It is the write that a worker would begin with.
+    /// Returns a line's put for a write batch. It is the same as a worker's first attempt would be.
     pub(super) fn put_for_batch(&self, line: &ImportLine) -> Option<(Put, OpId)> {
         if let Some(writer) = &self.writer {
             writer.put_for_batch(&BulkRecord {
@@ -308,7 +307,7 @@ impl ImportWorker {
             .sort(&line.key.sort)
     }
 
-    /// Replaces a document. The node reads it first; with a sloppy quorum, it might do without that read.
+    /// Replaces a document. Uses a strict quorum, so that the node cannot skip reading the old document.
     async fn put_document(&self, line: &ImportLine, retry_id: Option<OpId>) -> Result<(), Failure> {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
@@ -331,8 +330,8 @@ impl ImportWorker {
             let put = self.put(line);
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
-                    // Since an earlier import, a client may have added a sibling or an expiry time.
-                    // A shortened response leaves such a sibling out.
+                    // A client may have added a sibling or an expiry time since an earlier import. A
+                    // truncated response (`unread_context`) could hide that sibling.
                     let ours = written.unread_context.is_none()
                         && matches!(&written.siblings[..], [only]
                         if only.op_id == op.as_bytes()[..]
@@ -361,8 +360,8 @@ impl ImportWorker {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut context = self.read_context(line, &mut backoff).await?;
         loop {
-            // Each write changes the context, so no random seed is needed to renew a TTL. Without that seed,
-            // two imports that replace the same versions make one write instead of two siblings.
+            // A context changes with every write, so the id is new even without the random seed, and a TTL is
+            // renewed. Omitting that seed also deduplicates concurrent imports, which avoids siblings.
             let seed = if context.is_some() {
                 self.bucket.as_bytes()
             } else {
@@ -416,7 +415,7 @@ impl ImportWorker {
     }
 }
 
-/// Derives the operation id of a line. `context` is what the write replaces.
+/// Derives the operation id of a line. `context` identifies the versions that the write replaces.
 fn derive_op_id(seed: &[u8], line: &ImportLine, context: Option<&Context>) -> OpId {
     let mut hasher = blake3::Hasher::new_keyed(b"quorate 2026 import operation id");
     let context = context.map(|context| &context.as_bytes()[..]);

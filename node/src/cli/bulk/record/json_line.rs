@@ -1,14 +1,13 @@
-//! A key with all its values, as one line of JSON: what `export` prints, `import` reads, and
-//! backups consist of.
+//! The JSON line format of `export`, `import` and backups. Each line holds a key with all its values.
 //!
 //! ```text
 //! {"key":"cart","siblings":[{"value":"milk"},{"value":"eggs","expires_at_ms":1798761600000}]}
 //! ```
 //!
 //! An item of a sorted bucket also has the field `sort`. Keys, sort keys and values that are not UTF-8 are in
-//! `key_base64`, `sort_base64` and `value_base64`. A line without siblings
-//! stands for a deleted key; incremental backups have such lines.
-//! A sibling with a media type has `content_type`. A document may have `conflicts`, as a get answers them.
+//! `key_base64`, `sort_base64` and `value_base64`. A line without siblings marks a deleted key, as in
+//! incremental backups. A sibling with a media type has `content_type`. A document may have `conflicts`, in
+//! the same format as in the response to a get.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -24,7 +23,7 @@ use serde_json::value::RawValue;
 
 /// The maximum length of a record's line. It holds all siblings, and JSON may escape one byte as six.
 pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * RESPONSE_BYTES_MAX;
-/// Far more siblings than a key can have. An empty one takes much more memory than text.
+/// Bounds the parser's memory, as an empty sibling is much larger than its JSON. No real key has this many.
 const LINE_SIBLINGS_MAX: usize = 100_000;
 
 /// A key with all its live values.
@@ -201,7 +200,7 @@ impl BulkRecord {
             .any(|value| !value.conflicts.is_empty())
     }
 
-    /// True for a document that exceeds the limits of a put, as the result of a merge can.
+    /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
     pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
         let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
             json::parse_with_limit(value, usize::MAX).is_ok_and(|object| {
@@ -223,7 +222,7 @@ impl BulkRecord {
         (self.key.bytes() + values.sum::<usize>()) as u64
     }
 
-    /// Returns about how much memory the record takes.
+    /// Returns the record's approximate memory use, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let values = self
             .siblings

@@ -1,7 +1,7 @@
-//! Lists several token ranges of a bucket at once, and returns their pages in order.
+//! Lists several token ranges of a bucket concurrently, and returns their pages in order.
 //!
-//! The first range is the whole bucket, so a small bucket takes few requests. Tokens are spread evenly, so
-//! each page tells how wide the next ranges may be to fit into one page each.
+//! The first range is the whole bucket, so a small bucket takes few requests. Tokens are evenly distributed,
+//! so the key density of each page is used to size the following ranges to about one page each.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
@@ -12,11 +12,11 @@ use tokio::task::{JoinHandle, yield_now};
 
 use crate::cli::{bulk::retry::Backoff, failure::Failure};
 
-/// The keys after a cursor, up to those of a token.
+/// The keys after `cursor` whose ring token is at most `last_token`.
 struct TokenRange {
     cursor: Bytes,
     last_token: u64,
-    /// False for what a page has left over. That says little about the bucket: it may be of one collection.
+    /// False for the remainder of a range. It may be one large collection, so its key density is ignored.
     is_whole: bool,
 }
 
@@ -27,7 +27,7 @@ type RangeResponse = (TokenRange, u32, Result<KeysReply, Error>);
 pub(super) struct RangeListing {
     seed: u32,
     bucket: BucketId,
-    /// The range before those in `requests`, if it needs another request.
+    /// A range that needs another request. It precedes all ranges in `requests`.
     unfinished: Option<TokenRange>,
     requests: FuturesOrdered<JoinHandle<RangeResponse>>,
     /// Where the next new range begins; `None` if the ranges have reached the last token.
@@ -38,7 +38,7 @@ pub(super) struct RangeListing {
 }
 
 impl RangeListing {
-    /// Starts after `cursor`, in a ring with this seed.
+    /// Starts a listing after `cursor`. `seed` is the ring's hash seed.
     pub(super) fn new(seed: u32, bucket: BucketId, cursor: Bytes) -> Self {
         Self {
             seed,
@@ -69,7 +69,7 @@ impl RangeListing {
             {
                 self.requests.push_back(request(keys, limit, range));
             }
-            // The new requests must leave now, or the nodes would idle while pages wait here.
+            // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
             yield_now().await;
             let response = self.requests.next().await.transpose();
             match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
@@ -101,10 +101,10 @@ impl RangeListing {
         Some(listing_cursor(self.seed, &position))
     }
 
-    /// Notes what is left of a range. Returns its page, with the cursor of a listing of the whole bucket.
+    /// Schedules the remainder of `range`, and returns its page with a cursor valid for the whole bucket.
     fn on_page(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
         let last_token = range.last_token;
-        // The first page is short, and shows only how long values are.
+        // Estimate the key density, but not from the first page, which is only a small probe of value sizes.
         if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
             let reached = page.cursor.as_ref().map_or(last_token, cursor_token);
             let covered = reached.saturating_sub(cursor_token(&range.cursor));
@@ -137,7 +137,7 @@ fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeRespon
     tokio::spawn(async move { (range, limit, raw::keys_page(&keys).await) })
 }
 
-/// Returns the token at which a listing's cursor stands; zero for the empty one.
+/// Returns the ring token of a listing cursor, or zero for an empty cursor.
 fn cursor_token(cursor: &Bytes) -> u64 {
     let position = cursor_position(cursor);
     position

@@ -1,7 +1,7 @@
 //! Reads a whole bucket, page by page.
 //!
-//! Listings carry the values on which a quorum agrees. Only the other keys are read with gets. An incremental
-//! backup lists without values while few keys have changed.
+//! A listing includes a key's values if a quorum agrees on them, so only the other keys need a get. An
+//! incremental backup requests listings without values as long as few keys have changed.
 
 use std::{
     collections::BTreeMap,
@@ -20,15 +20,15 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// How long a read is repeated while too few replicas answer, unless `--timeout` is given.
+/// How long a read that misses its quorum is retried, unless `--timeout` is given.
 const RETRY_FOR: Duration = Duration::from_mins(1);
 /// The number of concurrent reads.
 const CONCURRENT_READS: usize = 128;
 /// The maximum number of keys in a page.
 const PAGE_KEYS_MAX: u64 = 500;
-/// The number of token ranges that are listed at once, while the nodes have time.
+/// The number of token ranges that are listed concurrently, unless the scan is throttled.
 const CONCURRENT_RANGES: usize = 8;
-/// An incremental backup lists values if more than one in this many keys has changed.
+/// An incremental backup requests values with its listing if more than one in this many keys has changed.
 const KEYS_PER_CHANGE: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const PAGE_BYTES: u64 = 16 << 20;
@@ -42,14 +42,14 @@ const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// All keys of a bucket with their values, in the order of their tokens.
 pub(crate) struct BucketScan<'a> {
     reader: ValueReader<'a>,
-    /// `None` if the keys are known.
+    /// `None` if the keys come from `known_keys` instead.
     listing: Option<RangeListing>,
     lists_values: bool,
     is_throttled: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
     page_size: u32,
     base_lookup: Box<BaseLookup<'a>>,
-    /// The keys, if they are known without a listing.
+    /// The keys to scan, if the caller supplies them instead of a listing.
     known_keys: Option<Box<KnownKeys<'a>>>,
 }
 
@@ -95,9 +95,8 @@ pub(crate) struct ValuePage {
 }
 
 impl<'a> BucketScan<'a> {
-    /// Starts after `cursor`, which is empty or comes from an earlier page. Reads wait for `r`
-    /// replicas, by default the bucket's r. A read that too few replicas answer is repeated for
-    /// `retry_for`. `seed` is that of the ring.
+    /// Starts after `cursor`, which is empty or comes from an earlier page. `r` overrides the bucket's read
+    /// quorum, and a read that misses its quorum is retried for `retry_for`. `seed` is the ring's hash seed.
     pub(crate) fn new(
         client: &'a Client,
         bucket: &'a BucketInfo,
@@ -140,7 +139,7 @@ impl<'a> BucketScan<'a> {
         self
     }
 
-    /// Takes these keys instead of a listing.
+    /// Scans the given keys instead of listing the bucket.
     pub(crate) fn with_known_keys(mut self, known: Box<KnownKeys<'a>>) -> Self {
         self.listing = None;
         self.known_keys = Some(known);
@@ -270,8 +269,8 @@ impl<'a> ValueReader<'a> {
             if let Some((_, error)) = failed.last()
                 && let Err(failure) = backoff.on_error(error.clone().into()).await
             {
-                // The retries are used up. If the listing had no digest for any failed key, their
-                // copies are damaged: report them and go on. Any other failure ends the command.
+                // Retries are exhausted. A key without a digest in the listing has only corrupt copies, so
+                // report it and continue. The failure of any other key ends the command.
                 if failed.iter().any(|(at, _)| items[*at].digest.is_some()) {
                     return Err(failure);
                 }
@@ -331,7 +330,7 @@ impl<'a> ValueReader<'a> {
                     read.summaries.push((key, summary));
                     read.records.push(record);
                 }
-                // A key that does not fit into a response must not cost the other keys.
+                // Report an unreadable or oversized key, and continue with the other keys.
                 Err(error)
                     if is_transient(&error)
                         || matches!(
@@ -360,7 +359,7 @@ pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
 pub(crate) async fn check_same_bucket(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
     let now = client.admin().bucket(&bucket.name).await?;
-    // A swap and its rollback leave the id as it was.
+    // A swap followed by a rollback keeps the bucket id, but changes `feed_starts`.
     let is_rolled_back =
         now.name == bucket.name && now.loads.is_some() && now.feed_starts != bucket.feed_starts;
     if !is_rolled_back && now.id.zip(bucket.id).is_none_or(|(now, then)| now == then) {

@@ -30,9 +30,9 @@ pub(crate) enum WritePurpose {
     Merge,
     /// A restore that replaces existing values.
     Replace,
-    /// An import, which replaces values with ordinary writes, because any writer may run it.
+    /// An import. It uses only ordinary writes, so that every user with write access can run it.
     Import,
-    /// The import of an export. It sends restore requests for the keys that only merges can produce.
+    /// The import of an export. Siblings, conflicts and oversized documents need restore requests.
     ImportExport,
 }
 
@@ -60,8 +60,8 @@ pub(crate) struct RestoreStart {
 }
 
 impl RestoreStart {
-    /// Finds the cluster's time at the moment `instant`. Nodes that have just started do not know the time
-    /// yet, so this function retries for `retry_for`.
+    /// Finds the cluster time at the given instant. Retries for `retry_for`, because nodes that have just
+    /// started have not synchronized their clocks yet.
     pub(crate) async fn fetch(
         client: &Client,
         at: Instant,
@@ -91,14 +91,14 @@ impl RestoreStart {
         }
     }
 
-    /// Returns the cluster's time, as counted from the start.
+    /// Returns the current cluster time in Unix milliseconds, extrapolated from the start.
     pub(crate) fn now_ms(self) -> u64 {
         self.cluster_ms + elapsed_ms(self.instant)
     }
 }
 
-/// Returns the cluster's time in Unix milliseconds. If the client does not know it, asks for `retry_for`, or
-/// without end.
+/// Returns the cluster time in Unix milliseconds. If the client has no estimate, fetches one, retrying for
+/// `retry_for`, or indefinitely if that is `None`.
 async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result<u64, Failure> {
     if let known_ms @ 1.. = raw::cluster_time_ms(client) {
         return Ok(known_ms);
@@ -124,14 +124,14 @@ pub(crate) struct RecordWriter {
     pub(crate) began: Option<RestoreStart>,
     /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
-    /// How long the requests for one key are repeated. `None` means without end.
+    /// How long the requests for one key are retried. `None` means indefinitely.
     pub(crate) retry_for: Option<Duration>,
-    /// True if the last key that was read had a record, so that a write without a read would probably fail.
+    /// Whether to read each key before writing. Set if the last key existed, as the next probably does too.
     pub(crate) reads_first: AtomicBool,
 }
 
-/// Repeats a write until its outcome is known. All attempts have the same operation id, so the cluster
-/// applies the write once.
+/// Retries a write until its outcome is known. All attempts have the same operation id, so the cluster
+/// applies the write only once.
 macro_rules! send {
     ($batcher:expr, $id:expr, $backoff:expr, $write:expr) => {
         send!($batcher, $id, $backoff, $write, raw::with_fresh_op_id)
@@ -157,14 +157,14 @@ macro_rules! send {
 pub(super) mod counter;
 
 impl RecordWriter {
-    /// Returns the write that creates the record's key as part of a page, if one write suffices.
+    /// Returns the put that creates this key in a write batch, or `None` if it must be written individually.
     pub(crate) fn put_for_batch(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
         let may_have_expired = |value: &BulkSibling| {
             value
                 .expires_at_ms
                 .is_some_and(|at_ms| !(1..at_ms).contains(&raw::cluster_time_ms(&self.client)))
         };
-        // Any writer may import, and one restore request would get a whole page denied.
+        // An importing user may lack the right to restore, and one such request would fail the whole batch.
         let is_import = matches!(
             self.purpose,
             WritePurpose::Import | WritePurpose::ImportExport
@@ -182,7 +182,7 @@ impl RecordWriter {
     }
 
     /// Writes a record to the bucket. A restore reads the key again if a client writes it meanwhile.
-    /// `retry_id` is the operation id of a write in a page whose outcome is unknown.
+    /// `retry_id` is the operation id of an earlier attempt in a write batch, if its outcome is unknown.
     pub(crate) async fn run(
         &self,
         record: &BulkRecord,
@@ -338,7 +338,7 @@ impl RecordWriter {
         } else {
             put(client, bucket, &record.key, first).if_absent()
         };
-        // A fallback does not know which values the key's replicas have.
+        // Use a strict quorum, because a fallback node cannot see the key's existing values.
         Ok(if self.is_strong() {
             put
         } else {
@@ -402,7 +402,7 @@ fn put(client: &Client, bucket: &BucketInfo, name: &Name, sibling: &BulkSibling)
     }
 }
 
-/// Returns the request that gives a key all values of `record`. Fails if the record has none.
+/// Returns the restore request that writes all siblings of `record`. Fails if the record has none.
 pub(crate) fn restore_request(
     client: &Client,
     bucket: &BucketInfo,

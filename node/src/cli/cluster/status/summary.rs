@@ -1,5 +1,5 @@
-//! Shortens the status of a large cluster: healthy nodes become a row for their zone, and remarks that
-//! repeat become one.
+//! Shortens the status of a large cluster: healthy nodes are aggregated by zone, and similar warnings are
+//! merged.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::cli::terminal::table::{
     abridged, table,
 };
 
-/// The most rows of nodes. A larger cluster is summarised.
+/// The maximum number of node rows. A larger cluster is summarised.
 pub(super) const ROWS_MAX: usize = 20;
-/// How many nodes a line names.
+/// The maximum number of node names in a merged line.
 const NAMES_MAX: usize = 12;
 
 /// Returns a table with the totals of each zone.
@@ -85,7 +85,7 @@ pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     found
 }
 
-/// Keeps the first of the lines that differ only in their node and their figures, and names the other nodes.
+/// Merges lines that differ only in node names and numbers: keeps the first, and lists the other nodes.
 pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
     let mut kinds: Vec<(String, String, Vec<&str>)> = Vec::new();
     for (node, line) in lines {

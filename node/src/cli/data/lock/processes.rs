@@ -1,5 +1,5 @@
-//! Finds the descendants of this process in `/proc`. A process can leave its group and its session, but it
-//! stays a descendant of a subreaper.
+//! Finds the descendants of this process in `/proc`. A child can leave its process group and session, but it
+//! remains our descendant because this process is a subreaper (`PR_SET_CHILD_SUBREAPER`).
 
 use std::{fs, thread, time::Duration};
 
@@ -11,12 +11,12 @@ use nix::{
 /// The pause before the next search for processes that have survived, or were forked meanwhile.
 pub(super) const KILL_PERIOD: Duration = Duration::from_millis(10);
 
-/// A part of `/proc/PID/stat`.
+/// The relevant fields of `/proc/PID/stat`.
 pub(super) struct Process {
     pub(super) id: Pid,
     parent: Pid,
     pub(super) group: Pid,
-    /// The group in the foreground of the process's terminal, if it has a terminal.
+    /// The foreground process group of the controlling terminal, if there is a terminal.
     pub(super) foreground: Option<Pid>,
     is_zombie: bool,
 }
@@ -26,7 +26,7 @@ impl Process {
     pub(super) fn read(id: Pid) -> Option<Self> {
         let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The name comes before these fields, and may contain any character.
+        // Split after the last `)`, because the process name before it may contain any character.
         let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
         let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else {
             return None;
@@ -45,7 +45,7 @@ fn parse_id(text: &str) -> Option<Pid> {
     text.parse().ok().map(Pid::from_raw)
 }
 
-/// Returns the descendants of this process, parents first, without those in `spared` and theirs.
+/// Returns the descendants of this process, parents first, excluding the subtrees rooted at `spared`.
 pub(super) fn descendants(spared: &[Pid]) -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut others: Vec<_> = entries

@@ -1,8 +1,8 @@
 //! The process between `quorate lock` and its command, which stops the command before the lease ends.
 //!
-//! The holder of the lock cannot do that when it is killed or suspended. So it tells the watchdog each new
-//! deadline through a pipe. If the deadline passes or the pipe closes, the watchdog stops its descendants.
-//! It blocks all signals, and has a process group of its own. If it is killed, the holder kills them.
+//! The lock holder cannot stop the command if it is itself killed or suspended, so it sends each new deadline
+//! to the watchdog through a pipe. If the deadline passes or the pipe closes, the watchdog stops the command.
+//! The watchdog blocks all signals and has its own process group. If it is killed, the holder cleans up.
 
 use std::{
     env,
@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use super::processes::{KILL_PERIOD, Process, descendants, kill_descendants};
 use crate::cli::terminal::signals::exit_code;
 
-/// Started under this name, the program is a watchdog. `pkill quorate` does not match it.
+/// The `argv[0]` that makes this binary run as the watchdog. `pkill quorate` does not match it.
 const PROCESS_NAME: &str = "lock-watchdog";
 
 /// A command to run under a lock.
@@ -43,10 +43,10 @@ pub(super) struct LockedCommand<'a> {
     pub(super) grace: Duration,
 }
 
-/// The watchdog's first argument. The command follows it.
+/// The watchdog's settings, passed as JSON in its first argument. The remaining arguments are the command.
 #[derive(Serialize, Deserialize)]
 struct WatchdogConfig {
-    /// The paths of the two pipes. The standard streams belong to the command.
+    /// The paths of the pipes to and from the watchdog. The standard streams are reserved for the command.
     events: String,
     report: String,
     deadline: Deadline,
@@ -76,7 +76,7 @@ impl Deadline {
     }
 }
 
-/// What the watchdog reacts to.
+/// An input to the watchdog's event loop.
 #[derive(Serialize, Deserialize)]
 enum Event {
     Renewed(Deadline),
@@ -95,12 +95,12 @@ pub(super) enum ExitReport {
     NotStarted(String),
 }
 
-/// The holder's handle of its watchdog. Dropping it stops the command, and blocks until that has ended.
+/// The lock holder's handle to the watchdog process. Dropping it stops the command and waits for its exit.
 pub(super) struct Watchdog {
     child: Child,
     events: (PipeReader, PipeWriter),
     report: (PipeReader, PipeWriter),
-    /// The holder's descendants from before, such as the nodes of `quorate dev`.
+    /// Descendants that predate the watchdog and must not be killed, such as the nodes of `quorate dev`.
     unrelated_pids: Vec<Pid>,
 }
 
@@ -108,7 +108,7 @@ impl Watchdog {
     pub(super) fn start(job: &LockedCommand<'_>) -> io::Result<Self> {
         let events = io::pipe()?;
         let report = io::pipe()?;
-        // With a terminal, the command stays in the shell's job, so that it can read from the terminal.
+        // On a terminal, keep the command in our process group, so that it can read from the terminal.
         let on_terminal = Process::read(Pid::this()).filter(|this| this.foreground.is_some());
         let setup = WatchdogConfig {
             events: path_of(&events.0),
@@ -119,7 +119,7 @@ impl Watchdog {
         };
         let unrelated = descendants(&[]).iter().map(|process| process.id).collect();
         prctl::set_child_subreaper(true)?;
-        // This path works also after an upgrade has replaced the file.
+        // `/proc/self/exe` works even if an upgrade has replaced the binary.
         let child = Command::new("/proc/self/exe")
             .arg0(PROCESS_NAME)
             .arg(serde_json::to_string(&setup)?)
@@ -144,8 +144,8 @@ impl Watchdog {
         self.send(&Event::Renewed(Deadline::at(held_until)))
     }
 
-    /// Passes a signal on, unless the command gets it from the terminal: many programs take a second Ctrl-C
-    /// as the order to skip their cleanup.
+    /// Forwards a signal to the command, unless the terminal has already delivered it: many programs skip
+    /// their cleanup on a second Ctrl-C.
     pub(super) fn forward(&mut self, signal: i32) -> io::Result<()> {
         let is_keyboard = matches!(
             Signal::try_from(signal),
@@ -187,14 +187,14 @@ fn path_of(pipe: &impl AsRawFd) -> String {
     format!("/proc/{}/fd/{}", Pid::this(), pipe.as_raw_fd())
 }
 
-/// If this process was started as a watchdog, does that work and returns its exit code.
+/// Runs the watchdog and returns its exit code, if this process was started as one.
 pub(crate) fn run_if_watchdog() -> Option<u8> {
     let mut args = env::args_os();
     args.next().filter(|name| name == PROCESS_NAME)?;
     let setup: WatchdogConfig = serde_json::from_str(args.next()?.to_str()?).ok()?;
     let mut command = Command::new(args.next()?);
     command.args(args).process_group(setup.group);
-    // Open it first: when the holder has died, its id may become that of another process.
+    // Open the report pipe first: its path contains the holder's pid, which may be reused if the holder dies.
     let reported = fs::OpenOptions::new()
         .write(true)
         .open(&setup.report)
@@ -216,13 +216,13 @@ fn watch(setup: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport
         return Ok(ExitReport::Stopped);
     }
     let command = Pid::from_raw(command.spawn()?.id().cast_signed());
-    // The threads must inherit this mask, and the command must not.
+    // Block signals here, so that the threads inherit the mask but the command does not.
     SigSet::all().thread_block()?;
     let events = listen(pipe, command)?;
     loop {
         match events.recv_timeout(deadline.remaining()) {
             Ok(Event::Renewed(later)) => deadline = later,
-            // nix cannot send real-time signals. By default they end a process, as SIGTERM does.
+            // `nix` cannot send real-time signals, so substitute SIGTERM, which has the same default action.
             Ok(Event::Signal(number)) => {
                 deliver_signal(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM));
             }
@@ -276,8 +276,8 @@ fn reap_all(command: Pid) -> u8 {
     }
 }
 
-/// Sends a request to end to all descendants. Any other signal, such as SIGUSR1, is for the command alone:
-/// it would kill the helpers of a command that handles it.
+/// Sends a termination signal to all descendants. Any other signal, such as SIGUSR1, goes only to the
+/// command, because it would kill subprocesses that do not handle it.
 fn deliver_signal(command: Pid, signal: Signal) {
     let mut targets = descendants(&[]);
     if ![
@@ -290,7 +290,7 @@ fn deliver_signal(command: Pid, signal: Signal) {
     {
         targets.retain(|process| process.id == command);
     } else if targets.iter().any(|process| process.group == command) {
-        // This reaches also those that were forked since the search.
+        // Signalling the group also reaches processes that were forked after the scan of `/proc`.
         let _ = killpg(command, signal);
         targets.retain(|process| process.group != command);
     }

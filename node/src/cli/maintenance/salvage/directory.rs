@@ -1,7 +1,7 @@
 //! Reads the records of a store that cannot be opened, as if they were in a node's quarantine.
 //!
-//! Buckets are matched by id. A bucket that only has the same name may have been emptied or swapped on
-//! purpose, so the operator must name it.
+//! Buckets are matched by id. A bucket that matches only by name may have been emptied or swapped on purpose,
+//! so it is used only if the operator specifies it explicitly.
 
 use std::{
     collections::BTreeMap,
@@ -40,10 +40,10 @@ use crate::cli::{
 
 pub(super) const PAGE_ROWS: usize = 64;
 const PAGE_BYTES: u64 = 4 << 20;
-const STALE_DATA_WARNING: &str = "these records may be outdated or may have been deleted since, and the records of \
-    lost files are absent";
+const STALE_DATA_WARNING: &str = "these records may be outdated or may have been deleted since, and the \
+    records of lost files are absent";
 
-/// What the reader should return.
+/// Selects the stored buckets to salvage, and matches them with the cluster's buckets.
 pub(super) struct BucketSelection {
     /// The only bucket to read.
     pub(super) bucket: Option<String>,
@@ -54,15 +54,15 @@ pub(super) struct BucketSelection {
     pub(super) is_restoring: bool,
 }
 
-/// What could not be salvaged.
+/// The files and buckets that could not be salvaged.
 #[derive(Default, Serialize)]
 pub(super) struct SalvageReport {
     warning: &'static str,
-    /// The reason for each file.
+    /// The error for each unreadable file.
     unreadable: BTreeMap<String, String>,
-    /// The command that creates each bucket that the cluster lacks, or has in another mode.
+    /// For each bucket that is missing from the cluster or has another mode, the command to create it.
     missing_buckets: BTreeMap<String, String>,
-    /// The buckets that match only by name, and that the operator has not named.
+    /// The buckets that match by name but not by id, and were not specified on the command line.
     unconfirmed_buckets: Vec<String>,
     /// The number of omitted records of each bucket.
     skipped_buckets: BTreeMap<String, u64>,
@@ -138,7 +138,7 @@ impl DirectoryReader {
         } else {
             path.to_owned()
         };
-        // RocksDB keeps all SSTables open during a scan.
+        // Raise the open file limit, because RocksDB keeps all SSTables open during a scan.
         let _ = getrlimit(Resource::RLIMIT_NOFILE)
             .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
         note(&format!("warning: {STALE_DATA_WARNING}"));
@@ -209,7 +209,7 @@ fn read(
         let select = || selection.destination(&catalogue, key.bucket, is_identified, &mut report);
         match buckets.entry(key.bucket).or_insert_with(select) {
             Destination::Bucket(name, mode) => {
-                // Version vectors do not order the copies of a strong key, and the node's own is the newest.
+                // For a strong key, use only the replica's own (newest) copy: version vectors give no order.
                 let is_final = *mode == Some(Mode::Strong) && !own.is_empty();
                 let copies = if is_final {
                     own
@@ -232,9 +232,9 @@ fn read(
     Ok(report)
 }
 
-/// Returns each key once, with the node's own copies, and with those in its hints and its quarantine.
+/// Yields each key once, with its copies in the objects table, and its copies in hints and quarantine.
 fn records(store: &SalvageReader) -> impl Iterator<Item = (RecordKey, Vec<Bytes>, Vec<Bytes>)> {
-    // Only their locations are kept, because the values may not fit in memory.
+    // Index hints and quarantined records by location only, because their values may not fit in memory.
     let mut locations = BTreeMap::<Bytes, Vec<(Table, Bytes)>>::new();
     for table in [Table::Hints, Table::Meta] {
         for (store_key, _) in store.rows(table) {
@@ -289,7 +289,7 @@ fn catalogue(store: &SalvageReader) -> Option<Catalogue> {
 /// Where the records of a stored bucket go.
 enum Destination {
     Bucket(String, Option<Mode>),
-    /// They are only counted, under this description.
+    /// The records are only counted, under this label.
     Skipped(String),
     Unselected,
 }
@@ -323,7 +323,7 @@ impl BucketSelection {
         is_identified: bool,
         report: &mut SalvageReport,
     ) -> Destination {
-        // The default bucket has the same id in every cluster.
+        // The default bucket has the same id in every cluster, so trust that id only in an identified store.
         let is_unique = is_identified || Catalogue::initial(1).name(id).is_none();
         let same = self
             .cluster_buckets
@@ -406,7 +406,7 @@ fn quarantine_row(
         corrupt: true,
         ..QuarantineRow::default()
     };
-    // The version vectors order the copies that the engine could not. A failed merge changes nothing.
+    // Merge the copies that the engine could not order, by version vector. A failed merge changes nothing.
     let states = copies
         .iter()
         .filter_map(|copy| Some(format::decode(record_key, copy).ok()?.version_set));

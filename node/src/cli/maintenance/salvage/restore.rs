@@ -27,7 +27,7 @@ pub(super) fn is_restored_copy(stored: &Version, row: &QuarantineRow, version: &
     !stored.tombstone && stored.op_id.starts_with(&id.as_bytes()[..ID_PREFIX_BYTES])
 }
 
-/// A version that no replica holds.
+/// The restore of one salvaged version that no replica holds.
 pub(super) struct VersionRestore<'a> {
     pub(super) bucket: &'a str,
     pub(super) row: &'a QuarantineRow,
@@ -36,7 +36,7 @@ pub(super) struct VersionRestore<'a> {
     pub(super) ttl_ms: Option<u64>,
     /// Whether the replicas know that the version was replaced or deleted.
     pub(super) is_replaced: bool,
-    /// Whether the operator has named the key, and so wants the value even if it was deleted.
+    /// Whether the operator specified this key, in which case even a deleted value is restored.
     pub(super) is_key_specified: bool,
 }
 
@@ -56,7 +56,7 @@ impl VersionRestore<'_> {
                 .await
                 .map(|()| true);
         }
-        // A counter's response has no operation ids, so it would not reveal a repeat.
+        // A counter's response has no operation ids, so a deduplicated write would look like a success.
         let may_hide_repeat = mode == Mode::Counter && self.is_replaced;
         if !may_hide_repeat && self.write(client, mode, 0).await? {
             return Ok(true);
@@ -64,7 +64,7 @@ impl VersionRestore<'_> {
         if !self.is_key_specified {
             return Ok(false);
         }
-        // Each change of the key yields a new id, while a repeat after a timeout keeps its id.
+        // Salt the id with the context: it is new after each change of the key, but stable across retries.
         let get = client.get(self.bucket, &row.key).sort(&row.sort);
         let context = raw::get(get).await.map_err(raw::error_body)?.context;
         if self
@@ -77,7 +77,7 @@ impl VersionRestore<'_> {
         Err(ErrorBody::new(ErrorCode::Conflict, message))
     }
 
-    /// Sends one write, and returns whether the key has its value afterwards.
+    /// Sends one write, and returns whether the key holds the restored value afterwards.
     async fn write(&self, client: &Client, mode: Mode, salt: u64) -> Result<bool, ErrorBody> {
         let Self {
             row,
@@ -98,7 +98,7 @@ impl VersionRestore<'_> {
         if let Some(ttl) = self.ttl_ms {
             put = put.ttl(Duration::from_millis(ttl.max(1)));
         }
-        // In the other modes, the write would change the current value, so write only if the key has none.
+        // Without siblings, the write would change the current value, so write only if the key is absent.
         if mode != Mode::Siblings {
             put = put.if_absent();
         }
@@ -107,14 +107,14 @@ impl VersionRestore<'_> {
         };
         match raw::write(put).await.map_err(raw::error_body) {
             Ok(reply) => Ok(reply.siblings.iter().any(is_written)),
-            // The earlier restore had a longer TTL.
+            // An earlier restore used this operation id, with a longer remaining TTL.
             Err(error) if error.code == ErrorCode::OpIdReused => Ok(false),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Adds the values of a quarantined document to the present one, and replaces none. A repeat is safe.
+/// Merges a quarantined document into the current one, without replacing any value. Safe to repeat.
 async fn put_document(
     client: &Client,
     bucket: &str,
@@ -138,7 +138,7 @@ async fn put_document(
         let restore = restore.context(&present.context.map(Context::from_bytes));
         return raw::write(restore).await.map(drop).map_err(raw::error_body);
     }
-    // A present document keeps its expiry. With the earliest dates, its values are still those shown.
+    // An existing document keeps its expiry. Use the lowest timestamps, so that its own values win conflicts.
     let (expires_at_ms, mut at_ms) = match present.siblings.first() {
         Some(present) => (present.expires_at_ms, documents.len() as u64),
         None => (
@@ -159,7 +159,7 @@ async fn put_document(
             .map_err(raw::error_body)?;
         at_ms -= 1;
     }
-    // Readers see the date of the last write, which should be a true one.
+    // Finish with an empty write, so that readers see a real modification time instead of a backdated one.
     raw::write(put("{}".into()))
         .await
         .map_err(raw::error_body)?;

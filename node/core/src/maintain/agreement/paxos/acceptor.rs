@@ -1,6 +1,6 @@
 //! Decides what one voter may promise and accept in one epoch.
 //!
-//! An answer may be sent only once the changed state is durable.
+//! A response may be sent only once the changed state is durable.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -16,7 +16,7 @@ const FORMAT: MetadataFormat = MetadataFormat {
 const BALLOT_BYTES: usize = 8 + 16 + 8;
 const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
-/// Error: the acceptor's stored Paxos state is damaged, so this voter must not vote.
+/// Error: the acceptor's stored Paxos state is corrupt, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node's stored Paxos state for the next ring is corrupt")]
 pub(crate) struct CorruptAcceptor;

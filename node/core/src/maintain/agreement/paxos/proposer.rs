@@ -1,8 +1,8 @@
 //! Decides how one node gets a value chosen for one epoch.
 //!
 //! Each attempt is a ballot with two phases. First, a majority of voters promises to ignore lower
-//! ballots. Then the proposer sends the accepted value of the highest ballot among their answers,
-//! or its own value if there is none. A refusal names the ballot to beat.
+//! ballots. Then the proposer sends the accepted value of the highest ballot among their responses,
+//! or its own value if there is none. A rejection carries the ballot that the next attempt must exceed.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::message::paxos::{Ballot, Vote};
 /// The proposer's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProposerStep {
-    /// Wait for more answers.
+    /// Wait for more responses.
     Wait,
     /// Send the value to all voters.
     Propose(Ballot, Bytes),
@@ -73,7 +73,7 @@ impl Proposer {
         self.epoch
     }
 
-    /// The value that this proposer wants, chosen or not.
+    /// The value that this proposer started with, which may differ from the chosen value.
     pub(crate) const fn own_value(&self) -> &Bytes {
         &self.own_value
     }
@@ -85,8 +85,7 @@ impl Proposer {
         self.ballot
     }
 
-    /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
-    /// answered.
+    /// Returns the request to resend: the ballot, the value in phase 2, and the voters that have not voted.
     pub(crate) fn pending_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
         let pending = |has_voted: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
@@ -105,7 +104,7 @@ impl Proposer {
         }
     }
 
-    /// Handles a voter's answer.
+    /// Handles a voter's response.
     pub(crate) fn on_vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> ProposerStep {
         if ballot != self.ballot || !self.voters.contains(&from) {
             return ProposerStep::Wait;

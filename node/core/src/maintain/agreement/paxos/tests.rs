@@ -1,7 +1,7 @@
 //! Checks Paxos under every order of events: no epoch ever gets two values.
 //!
 //! The model has three voters and two proposers. Messages are never removed and may be delivered
-//! again at any time, which covers loss, delay, duplicates and reordering. A voter's answer is sent
+//! again at any time, which covers loss, delay, duplicates and reordering. A voter's response is sent
 //! only once its state is durable; a crash undoes the rest. A proposer that crashes starts again
 //! with another boot number.
 
@@ -22,7 +22,7 @@ enum PaxosMessage {
     Vote(usize, NodeId, Ballot, Vote),
 }
 
-/// What a crash does to the voters' state. `Volatile` is a mutant.
+/// Whether the voters' state survives a crash. `Volatile` is a deliberate bug that the model must detect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VoterStorage {
     Durable,
@@ -121,7 +121,7 @@ impl PaxosModel {
         }
     }
 
-    /// Makes a voter's state durable, which releases its pending answers to the proposers.
+    /// Makes a voter's state durable, which releases its pending responses to the proposers.
     fn sync(&mut self, at: usize) {
         let voter = &mut self.voters[at];
         voter.durable = voter.in_memory.clone();

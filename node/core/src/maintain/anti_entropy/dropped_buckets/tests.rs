@@ -1,4 +1,4 @@
-//! Work on a small bucket beside a large one. The tests count the records that the store reads.
+//! Tests that maintenance of a small bucket does not read the records of a large one.
 
 use std::collections::BTreeMap;
 
@@ -160,7 +160,7 @@ fn stored_leaf_hash_excludes_buckets_missing_from_seal() {
     let leaf = depth.leaf_of(fixture.record_key(&neighbour).token);
     fixture.put(&neighbour, |write| write.w = Some(1));
     fixture.advance_ms(3_000);
-    // No time passes until the restart, so the seal lists only the neighbour's bucket.
+    // No time passes before the restart, so the stored hashes' seal does not list the small bucket.
     put_small(&mut fixture, &by_leaf[&leaf]);
     fixture.put(&neighbour, |write| write.w = Some(1));
     drop_small(&mut fixture);

@@ -3,15 +3,15 @@
 //!
 //! All items of a collection share a token, and therefore a Merkle leaf, however deep the tree is.
 //! About one item in 512 is chosen as a *boundary* by the hash of its name, so all replicas choose the
-//! same boundaries. A section starts after one boundary and ends with the next. Comparisons use the sum
-//! of a section's hashes instead of reading its items.
+//! same boundaries. A section starts after one boundary and ends with the next. Comparisons use the section's
+//! hash, the sum of its items' hashes, instead of reading the items.
 //!
-//! A write updates the sum in memory and marks the stored sum as unknown. The sum is saved again once
-//! the section has been idle for a while. Unknown sums, such as those next to a new boundary, are
-//! recomputed in the background; until then, comparisons read the section's items.
+//! A write updates the hash in memory and marks the stored hash as unknown. The hash is saved again once the
+//! section has been idle for a while. Unknown hashes, such as those next to a new boundary, are recomputed in
+//! the background; until then, comparisons read the section's items.
 //!
-//! Each stored sum records the preceding boundary, and is valid only if that boundary is the previous
-//! row. Inserting a boundary thus automatically invalidates the sum of the section that it splits.
+//! Each stored hash records the preceding boundary, and is valid only if that boundary is the previous row.
+//! Inserting a boundary thus automatically invalidates the hash of the section that it splits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,25 +40,25 @@ const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
 /// The pause between two rounds over the sections that are not saved.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
-/// The memory of a section, besides the name of its boundary.
+/// Estimated memory use of a section, excluding its boundary key.
 const SECTION_BYTES: usize = 200;
-/// The most memory of all sections. Beyond it, no new boundary counts, and so sections get longer.
+/// Memory limit for all sections. Beyond it, new boundaries are ignored, so sections grow longer.
 const BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Copy, Debug)]
 struct Section {
     /// The sum of the hashes of its records, with all completed writes; `None` if it is unknown.
     hash: Option<u64>,
-    /// No staged write with a higher number is in this section.
+    /// An upper bound on the sequence number of the latest write staged in this section.
     last_write: u64,
 }
 
-/// What the store does for the background work.
+/// The background store operation in progress.
 #[derive(Debug, Default)]
 enum SectionTask {
     #[default]
     Idle,
-    /// Reads the section that ends here. Holds the sum of the earlier pages.
+    /// Hashes the section that ends at this key. Holds the hash of the pages read so far.
     Hashing(RecordKey, u64),
     Saving(Vec<RecordKey>),
     /// Deletes the row of a boundary whose item is gone.
@@ -70,21 +70,21 @@ enum SectionTask {
 pub(crate) struct Sections {
     hasher: RecordHasher,
     mean_items: u64,
-    /// Each section, by the boundary that ends it. The first one of a collection never has a sum.
+    /// The sections, by their last key. The first section of a collection never has a hash.
     by_end: BTreeMap<RecordKey, Section>,
     bytes: usize,
-    /// The sections whose sums are to be read or saved.
+    /// The sections whose hashes need to be recomputed or saved.
     unsaved: BTreeSet<RecordKey>,
-    /// The last of them that this round has looked at.
+    /// The last entry of `unsaved` that the current round has visited.
     cursor: Option<RecordKey>,
     task: SectionTask,
-    /// Where the next page of stored rows begins; `None` once all are loaded.
+    /// Where the next page of stored rows begins; `None` once all have been read.
     restore_from: Option<Bytes>,
     trusts_stored_hashes: bool,
     /// How many writes were staged, and how many of them have ended.
     writes_staged: u64,
     writes_ended: u64,
-    /// How many had ended when the last round did. A section with a later write is not quiet.
+    /// `writes_ended` at the end of the last round. A section with a later write is not idle.
     idle_through_write: u64,
 }
 
@@ -107,7 +107,7 @@ fn scan_through(first: Bytes, end: &RecordKey) -> MaintenanceStep {
 }
 
 impl Sections {
-    /// Returns a table that has yet to load its rows. Its sections have `mean_items` on average.
+    /// Creates an empty table, to be restored from disk. Sections hold `mean_items` items on average.
     pub(crate) fn new(hasher: RecordHasher, mean_items: usize) -> Self {
         Self {
             hasher,
@@ -125,7 +125,7 @@ impl Sections {
         }
     }
 
-    /// Returns the end and the sum of the section that begins after this key, if they are known.
+    /// Returns the last key and the hash of the section that begins after `start`, if the hash is known.
     pub(crate) fn section_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
@@ -146,7 +146,7 @@ impl Sections {
             .take_while(move |end| tokens.contains(&end.token))
     }
 
-    /// Has the sums with these tokens read again, because the store may have lost or damaged records.
+    /// Schedules the sections in this range for rehashing, because records may be lost or corrupt.
     pub(crate) fn invalidate_range(&mut self, tokens: RangeInclusive<u64>) {
         self.trusts_stored_hashes = false;
         let ends: Vec<RecordKey> = self.boundaries(tokens).cloned().collect();
@@ -176,7 +176,7 @@ impl Sections {
         is_same_collection(key, end).then(|| end.clone())
     }
 
-    /// Notes that the writes in progress may change a section, which may be a new one.
+    /// Marks the section that ends at `end` as possibly changed by in-flight writes. Creates it if needed.
     fn mark_dirty(&mut self, end: RecordKey) -> &mut Section {
         if matches!(&self.task, SectionTask::Hashing(read, _) if *read == end) {
             self.task = SectionTask::Idle;
@@ -198,13 +198,13 @@ impl Sections {
         self.mark_dirty(end).hash = None;
     }
 
-    /// Returns the row that must be in the batch of a record.
+    /// Returns the row that marks the section's stored hash as unknown, to be written with the record.
     fn on_write_staged(&mut self, key: &RecordKey, is_removal: bool) -> Option<Write> {
         self.writes_staged += 1;
         if !key.bucket.is_sorted() {
             return None;
         }
-        // Until the rows are loaded, the key's section is unknown. A boundary at the key voids its sum.
+        // During the restore, the key's section is unknown. Adding a boundary here invalidates its hash.
         let is_restoring = self.restore_from.is_some();
         let splits = is_restoring || (!is_removal && self.is_boundary(key));
         if splits && self.bytes < BYTES_MAX && !self.by_end.contains_key(key) {
@@ -227,7 +227,7 @@ impl Sections {
         Some(row)
     }
 
-    /// Handles the end of the oldest staged write. `change` is `None` if a full disk has refused it.
+    /// Handles the end of the oldest staged write. `change` is `None` if a full disk has rejected it.
     fn on_write_ended(&mut self, change: Option<&RecordChange>) {
         self.writes_ended += 1;
         let Some(RecordChange { location, old, new }) = change else {
@@ -302,7 +302,7 @@ impl Sections {
         self.restore_from = last.map(|(key, _)| successor(key));
     }
 
-    /// Saves the sums of the next quiet sections, or begins to read one that has none.
+    /// Saves the hashes of the next idle sections, or starts to compute a missing hash.
     fn continue_round(&mut self) -> MaintenanceStep {
         let from = self.cursor.take().map_or(Unbounded, Excluded);
         let next = self.unsaved.range((from, Unbounded)).take(PAGE_ITEMS);
@@ -348,7 +348,7 @@ impl Sections {
         more: bool,
     ) -> Option<MaintenanceStep> {
         let Ok(items) = page else {
-            // The write that repairs the damage brings the section back here.
+            // The write that repairs the corruption will queue the section again.
             self.unsaved.remove(&end);
             return None;
         };
@@ -367,7 +367,7 @@ impl Sections {
             return Some(scan_through(successor(last), &end));
         }
         if last != Some(&end_key) || !self.is_boundary(&end) {
-            // Without this row, an old sum in the next one could count again.
+            // Also invalidate the next row: deleting this one could make its outdated hash look valid.
             let longer = self.boundary_after(&end);
             let mut rows = vec![merkle_format::delete_section(&end)];
             rows.extend(longer.map(|longer| merkle_format::put_section(&longer, None)));
@@ -399,7 +399,7 @@ impl DerivedTable for Sections {
         });
     }
 
-    /// The scans that build and correct the Merkle trees also have the sections read again.
+    /// Nothing to write: the scans that build and correct the Merkle trees also invalidate the sections.
     fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
         None
     }

@@ -1,10 +1,10 @@
 //! Keeps this node's in-memory Merkle trees consistent with its store.
 //!
-//! A leaf's hash is the *sum* of its records' hashes, so a completed write updates the leaf by adding
-//! the difference between the record's new and old hash. Leaf sums are stored together with the
-//! records, which lets a restart load the trees without reading the data (`persistence`).
+//! A leaf's hash is the sum of its records' hashes, so a completed write updates the leaf by adding the
+//! difference between the record's new and old hash. Leaf hashes are stored together with the records, which
+//! lets a restart restore the trees without reading the data (`persistence`).
 //!
-//! If there are no stored sums, a background scan builds the trees, and peers receive no hashes until
+//! If there are no stored hashes, a background scan builds the trees, and peers receive no hashes until
 //! it finishes. The scan then repeats indefinitely as an audit. It recomputes each leaf from the store,
 //! and so also detects records that the store has lost.
 //!
@@ -12,7 +12,7 @@
 //! after the scan began, contributes its last completed state instead of the scanned one.
 //!
 //! A corrupt record contributes a hash unique to this node, so that its leaf differs from every peer's.
-//! A leaf whose sum is uncertain is scanned again.
+//! A leaf whose hash is uncertain is scanned again.
 
 mod persisted_hashes;
 mod persistence;
@@ -41,7 +41,7 @@ const PAGE_ITEMS: usize = 256;
 /// Maximum number of bytes in one page of a store scan.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// The most keys that may be written during one scan.
+/// A scan restarts if more keys than this are written while it runs, which bounds its memory.
 const SCAN_WRITES_MAX: usize = 32_768;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,15 +67,15 @@ struct TreeScan {
     span: LeafRange,
     /// The store key at which the requested page begins.
     start: Bytes,
-    /// During a binary search for a damaged disk block: the range of leaves that contains the first
+    /// During a binary search for a corrupt disk block: the range of leaves that contains the first
     /// leaf whose records cannot be read.
     bisection: Option<LeafRange>,
-    /// The records of the current page, and those before it that are damaged, with their hashes.
+    /// The hashes of the current page's records, and of the corrupt records in earlier pages.
     scanned_hashes: BTreeMap<RecordKey, u64>,
     /// Keys written since the page before, with the hashes of their latest states.
     written_hashes: BTreeMap<RecordKey, u64>,
-    /// If the first leaf has several pages: the last key of the earlier ones, and for each bucket the sum of
-    /// their records that are not in `scanned_hashes`. Writes keep it up to date.
+    /// Set if the first leaf spans several pages: the last key read so far, and each bucket's hash of the
+    /// records through that key, excluding `scanned_hashes`. Writes keep these hashes up to date.
     partial_leaf: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
     /// True between two pages of one leaf.
     is_paused: bool,
@@ -85,9 +85,9 @@ struct TreeScan {
 enum ScanProgress {
     /// The scan's first leaf has more records after this one.
     Paused(RecordKey),
-    /// The scan searches for damage. This store command reads the next page.
+    /// The scan is locating corruption by binary search. This store command reads the next page.
     Bisecting(Command),
-    /// The scan has read all leaves below `end`, except the leaf `unreadable_leaf`, which the store could not list.
+    /// The scan has read all leaves below `end`, except `unreadable_leaf`.
     Finished {
         end: u32,
         unreadable_leaf: Option<u32>,
@@ -146,7 +146,7 @@ impl TreeScan {
                     unreadable_leaf,
                 };
             }
-            // The page contains damage at an unknown place. Find the damaged leaf by binary search:
+            // The page contains corruption at an unknown place. Find the corrupt leaf by binary search:
             // list the first half of the span, and see whether that fails too.
             (_, Some(search)) => LeafRange {
                 end: middle(search),
@@ -186,7 +186,7 @@ const fn middle(span: LeafRange) -> u32 {
 /// What the Merkle tree's scan has found in one page of the store.
 #[derive(Debug, Default)]
 pub(crate) struct PageFindings {
-    /// The store command that reads the next page at once, in a search for damage.
+    /// A store command to run immediately, to continue a binary search for corruption.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected_leaves: u64,
@@ -194,7 +194,7 @@ pub(crate) struct PageFindings {
     pub(crate) suspect_span: Option<LeafRange>,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) corrupt_keys: Vec<RecordKey>,
-    /// The records that a pass over all of them has read.
+    /// The scanned records. Empty when only a single leaf is rescanned.
     pub(crate) records: Vec<(RecordKey, LocalRecord)>,
     /// True if the scan reached the end of the token space.
     pub(crate) is_pass_complete: bool,
@@ -266,7 +266,7 @@ impl MerkleForest {
         self.built_until == self.depth.leaves()
     }
 
-    /// True if replicas with the same records have the same trie: it is built, and has no dropped bucket.
+    /// True if the trie can be compared with a peer's: it is built, and includes no dropped bucket.
     pub(crate) fn is_comparable(&self, placement: Placement) -> bool {
         let is_included = |bucket| self.placements.get(bucket) == Some(&placement);
         self.is_built() && !self.dropped.iter().any(is_included)
@@ -288,13 +288,13 @@ impl MerkleForest {
         self.is_built() && !self.has_leaves_to_scan() && self.unknown_buckets.is_none()
     }
 
-    /// Returns true if the store command with this ticket belongs to the current scan.
+    /// Returns true if the store command with this I/O id belongs to the current scan.
     pub(crate) fn is_waiting_for(&self, io_id: IoId) -> bool {
         let scan = self.scan.as_ref();
         scan.is_some_and(|scan| scan.io_id == io_id && !scan.is_paused)
     }
 
-    /// True while the store reads a page of records, and until the stored sums are loaded.
+    /// True while a page of records is being read, or the stored hashes are being restored.
     pub(crate) fn is_scanning(&self) -> bool {
         self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_restoring()
     }
@@ -324,7 +324,7 @@ impl MerkleForest {
         self.scan.take_if(|scan| scan.reason == ScanReason::Audit);
     }
 
-    /// The token at which the current pass over all records goes on.
+    /// Returns the token at which the current pass over all records continues.
     pub(crate) fn next_token(&self) -> u64 {
         let leaf = if self.is_built() {
             self.audit_cursor
@@ -358,7 +358,7 @@ impl MerkleForest {
         self.placements
             .retain(|id, placement| stays_in_trie(catalogue, *id, *placement));
         if self.placements.len() < before {
-            // The seal would look valid again once that bucket is dropped.
+            // Delete the stored hashes' seal, which would look valid again if the bucket were dropped.
             self.persisted.invalidate_seal();
             // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
             // because they must equal the hashes on disk.
@@ -407,7 +407,7 @@ impl MerkleForest {
         let is_readable = !matches!(old, LocalRecord::Unreadable);
         let old = self.hasher.hash_record(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
-        // A scan that cannot follow the change begins again later.
+        // Abandon a scan that cannot account for this write. It restarts later.
         self.scan
             .take_if(|scan| !scan.track_write(record_key, is_readable.then_some(old), new));
         if self.built_until <= leaf {
@@ -483,8 +483,8 @@ impl MerkleForest {
         Some(command)
     }
 
-    /// Shortens a span so that one page replaces few sums. After a change of depth, a long run of leaves may
-    /// have sums and no records.
+    /// Shortens a span to limit how many leaf hashes one page replaces. After a change of depth, a long run
+    /// of leaves may have hashes but no records.
     fn limit_scan_span(&self, span: LeafRange) -> LeafRange {
         let tries = self.tries.values();
         let ends = tries.filter_map(|trie| trie.nonzero_leaves(span).nth(BATCH_LEAVES));
@@ -593,7 +593,7 @@ impl MerkleForest {
         scan.scanned_hashes.insert(record_key, hash);
     }
 
-    /// Returns the hashes of the records that a scan has not summed up yet, as of now.
+    /// Takes the current hashes of the scanned records that are not yet added to a leaf hash.
     fn take_record_hashes(
         &mut self,
         active: &mut TreeScan,
@@ -622,8 +622,8 @@ impl MerkleForest {
         states
     }
 
-    /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
-    /// does not grow with a collection. Later pages will show what was written to later keys.
+    /// Pauses a scan within its first leaf, and combines the hashes of the records up to `last`, so that
+    /// memory use does not grow with a collection's size. Later pages pick up writes to later keys.
     fn pause_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
         let states = self.take_record_hashes(
@@ -643,7 +643,7 @@ impl MerkleForest {
             .into_iter()
             .filter(|(record_key, _)| *record_key <= last)
         {
-            // The write that repairs a damaged record may not know what the scan has read.
+            // Keep a corrupt record separate: the write that repairs it may not know the hash to subtract.
             if hash == self.hasher.hash_corrupt_record(&record_key) {
                 scan.scanned_hashes.insert(record_key, hash);
             } else {
@@ -766,8 +766,8 @@ impl MerkleForest {
     }
 }
 
-/// True if a bucket's records still belong in the trie of `placement`. Those of a dropped bucket leave it one
-/// by one, as they are deleted.
+/// True if a bucket's records still belong in the trie of `placement`. A dropped bucket's records stay until
+/// they are deleted.
 fn stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) -> bool {
     catalogue.is_dropped(bucket) || catalogue.placement(bucket) == Some(placement)
 }

@@ -23,21 +23,21 @@ const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
 const SKIPPED_PER_LEAF_MAX: usize = 4;
-/// The leader of a comparison sums up about this many bytes of records for one request.
+/// The initiator of a comparison hashes about this many bytes of records for one request.
 const HASHED_BYTES_MAX: usize = 16 << 20;
 
 /// What a scan of Merkle leaves is for.
 #[derive(Debug)]
 pub(crate) enum LeafScanMode {
-    /// The list of the first keys, at most this many.
+    /// Lists at most this many keys.
     Keys(usize),
-    /// The ends and sums of the first chunks with this many records each.
+    /// Splits the records into subranges of this many records, and hashes each subrange.
     OwnSubranges(usize),
-    /// The sums of the chunks with these ends, which the peer has made of this many records each.
+    /// Hashes the subranges that the peer chose, given their last keys and the peer's records per subrange.
     PeerSubranges(Vec<Option<RecordKey>>, usize),
 }
 
-/// A scan that lists the keys and version vectors in some Merkle leaves, or sums them up in chunks.
+/// A scan that lists the keys and version vectors in some Merkle leaves, or hashes them by subrange.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
     depth: Depth,
@@ -54,15 +54,15 @@ pub(crate) struct LeafScan {
     page_width_max: usize,
     until: Option<RecordKey>,
     pub(crate) entries: Vec<LeafKey>,
-    /// The complete chunks, each with its last key and its sum.
+    /// The last key and the hash of each completed subrange.
     pub(crate) subranges: Vec<(Option<RecordKey>, u64)>,
-    /// The sum of the chunk that is not complete.
+    /// The hash of the current subrange so far.
     subrange_hash: u64,
-    /// How many records were summed up, and their bytes.
+    /// The number of records hashed, and their size in bytes.
     hashed_totals: (usize, usize),
     /// True if the scan has stopped before the end of its range.
     pub(crate) more: bool,
-    /// True if damage has kept the store from listing some keys.
+    /// True if corruption has kept the store from listing some keys.
     pub(crate) is_incomplete: bool,
     /// The keys of records that are unreadable, or marked as possibly lacking writes.
     pub(crate) corrupt_keys: Vec<RecordKey>,
@@ -117,7 +117,7 @@ impl LeafScan {
         &self.leaves[self.leaf_index..self.leaves.len().min(self.leaf_index + self.page_width)]
     }
 
-    /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
+    /// Returns the index of the key's leaf in `page_leaves`, or `Err` if the key lies between those leaves.
     fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
             Some(token) if self.page_width > 1 => {
@@ -128,7 +128,7 @@ impl LeafScan {
         }
     }
 
-    /// Returns the command for the next page. If the range is over, completes the last chunks.
+    /// Returns the command for the next page. At the end of the range, closes the remaining subranges.
     fn next_page_command(&mut self, io_id: IoId) -> Option<Command> {
         let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
         else {
@@ -179,7 +179,7 @@ impl LeafScan {
         catalogue: &Catalogue,
     ) -> Option<Command> {
         let Ok(items) = items else {
-            // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
+            // Retry a multi-leaf page one leaf at a time, so that corruption hides only its own leaf.
             if self.page_leaves().len() == 1 {
                 self.is_incomplete = true;
                 self.leaf_index += 1;
@@ -190,7 +190,7 @@ impl LeafScan {
             return self.next_page_command(io_id);
         };
         let mut skipped = 0;
-        // The records through this key are counted by the sums of their sections.
+        // The records through this key are already covered by precomputed section hashes.
         let mut passed = Bytes::new();
         for (store_key, value) in items {
             if *store_key <= passed {
@@ -232,15 +232,15 @@ impl LeafScan {
             LeafScanMode::OwnSubranges(_) => {
                 ASK_SUBRANGES_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes
             }
-            // This node may have far more records in these chunks. Their sums then differ anyway.
+            // Stop if this node has far more records than the peer: the hashes then differ anyway.
             LeafScanMode::PeerSubranges(_, each) => {
                 2 * ASK_SUBRANGES_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
             }
         }
     }
 
-    /// Adds the known sums of the sections that follow a key, so that their records need not be read. Returns
-    /// the end of the last one.
+    /// Adds the precomputed hashes of the sections that follow `after`, to avoid reading their records.
+    /// Returns the last key covered.
     fn add_sections<'a>(
         &mut self,
         sections: &'a Sections,
@@ -259,7 +259,7 @@ impl LeafScan {
                 }
                 LeafScanMode::OwnSubranges(_) => self.subranges.push((Some(end.clone()), hash)),
                 LeafScanMode::PeerSubranges(ends, _) => {
-                    // The section must lie within one of the peer's chunks.
+                    // The section must lie within one of the peer's subranges.
                     let mut open = ends.iter().skip(self.subranges.len()).map(Option::as_ref);
                     let around = open.find(|last| last.is_none_or(|last| start < last));
                     if around.is_none_or(|last| last.is_some_and(|last| last < end)) {
@@ -301,7 +301,6 @@ impl LeafScan {
         });
     }
 
-    /// Adds a record to its chunk.
     fn add_to_subrange(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
         self.close_subranges_before(Some(&record_key));
         self.subrange_hash = self.subrange_hash.wrapping_add(hash);
@@ -313,7 +312,7 @@ impl LeafScan {
         }
     }
 
-    /// Completes the peer's chunks that end before a key, or all of them.
+    /// Closes the peer's subranges that end before `record_key`, or all of them if it is `None`.
     fn close_subranges_before(&mut self, record_key: Option<&RecordKey>) {
         while let LeafScanMode::PeerSubranges(ends, _) = &self.mode
             && let Some(end) = ends.get(self.subranges.len())

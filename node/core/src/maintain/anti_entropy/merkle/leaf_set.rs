@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::storage::merkle_trie::LeafRange;
 
-/// A set of leaves.
 #[derive(Debug, Default)]
 pub(crate) struct LeafSet {
     /// A bitmap for each group of 64 leaves, by group number.
@@ -42,7 +41,6 @@ impl LeafSet {
         }
     }
 
-    /// Removes the leaves that lie in the span.
     pub(crate) fn remove_span(&mut self, span: LeafRange) {
         while let Some(leaf) = self
             .first_at_or_after(span.first)

@@ -51,7 +51,7 @@ fn pushes_to_fast_peer_are_pipelined() {
     let mut batches = Vec::new();
     let mut most_batches = 0;
     let mut pushed = 0;
-    // The peer answers all other requests first, as if its disk were the limit.
+    // The peer responds to pushes last, as if its disk were the bottleneck.
     for _ in 0..200 {
         let sent = take_tree_messages(&mut fixture)
             .into_iter()

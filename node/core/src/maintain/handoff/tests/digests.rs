@@ -135,7 +135,7 @@ fn cleanup_keeps_record_written_after_scan() {
     let reads = fixture.take_range_reads();
     let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
     replicate(&mut fixture, key.clone());
-    // Bulk work takes the record out of the cache, so that only the watch knows of the write.
+    // A bulk job evicts the record from the cache, so that only the range tracker can detect the write.
     fixture
         .node
         .shared

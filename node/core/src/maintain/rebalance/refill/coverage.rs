@@ -1,4 +1,4 @@
-//! Decides which parts of a gap other replicas cover.
+//! Determines which parts of a lost token range (gap) can be restored from other replicas.
 //!
 //! A token of a bucket is *covered* if one of its replicas was complete there while it sent its pages. In a
 //! strong bucket, at most one replica may have a gap: two may have been the majority that accepted a write,
@@ -100,7 +100,7 @@ pub(super) fn is_strong(cluster: &Cluster, bucket: Option<BucketId>) -> bool {
     bucket.is_some_and(|bucket| cluster.catalogue.consensus_bucket(bucket).is_some())
 }
 
-/// Where this node and the sources of a complete plan may lack records.
+/// The ranges in which this node and the sources of its finished transfers may lack records.
 #[derive(Debug)]
 pub(super) struct Coverage<'a> {
     cluster: &'a Cluster,
@@ -114,7 +114,7 @@ impl<'a> Coverage<'a> {
         let cluster = cx.cluster;
         let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // The list of the dead outlasts their ring change, but they are replicas only during it.
+        // `config.dead` outlasts its ring change, but those nodes are replicas only during the change.
         let dead = cluster
             .config
             .dead
@@ -141,7 +141,7 @@ impl<'a> Coverage<'a> {
         }
     }
 
-    /// Returns the parts of the replicas' gaps that nobody covers, among the tokens that the plan has pulled.
+    /// Returns the lost ranges that no replica can restore, among the tokens that were pulled.
     pub(super) fn uncovered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
         let gaps: Vec<Gap> = self.gaps.values().flatten().copied().collect();
         filter_gaps(self.cluster, &gaps, &self.boundaries(), |bucket, token| {
@@ -151,7 +151,7 @@ impl<'a> Coverage<'a> {
         })
     }
 
-    /// Returns the parts of this node's gaps that are covered, among the tokens that the plan has pulled.
+    /// Returns this node's lost ranges that another replica can restore, among the tokens that were pulled.
     pub(super) fn covered(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
         filter_gaps(
             self.cluster,

@@ -1,6 +1,6 @@
-//! Deals with the suspect and unreadable records in gaps, after all other replicas have sent what they have.
+//! Resolves the suspect and unreadable records in gaps, after all other replicas have sent their records.
 //!
-//! In a lost range, their recovery is given up: a suspect record counts for quorums again, and an unreadable
+//! In a lost range, their recovery is abandoned: a suspect record counts for quorums again, and an unreadable
 //! one is deleted unless its gap stays open. In a covered range, strong keys are recovered before the gap
 //! closes. If another replica lost them meanwhile, neither could recover, and only the gaps would show that.
 
@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// How often a page is scanned again while its keys are being recovered, and how many times. After that, a
-/// key is left to its next access.
+/// The interval and the maximum number of rescans of a page while its keys are being recovered. Any remaining
+/// key is recovered at its next access.
 pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
 pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
 
@@ -36,12 +36,12 @@ pub(super) struct GapSweepOp {
     handle: OpHandle,
     /// The ranges that are left. The last one is being scanned.
     ranges: Vec<Gap>,
-    /// The number of ranges at the front whose recovery is given up.
+    /// The number of leading `ranges` in which recovery is abandoned.
     abandoned_ranges: usize,
     open_gaps: Vec<Gap>,
     /// The store key at which the current page begins; `None` at the start of a range.
     cursor: Option<Bytes>,
-    /// The same for the next page.
+    /// The store key at which the next page begins; `None` at the end of a range.
     next_cursor: Option<Bytes>,
     /// The number of scans and jobs in progress.
     pending: usize,

@@ -10,7 +10,7 @@ use crate::{
 use crate::{cluster::buckets::tests::ring_for, message::ring::ConfirmEpoch};
 
 /// Makes the node propose to drop a bucket, and then learn that another node dropped it first. The node
-/// learns this from a configuration `later` epochs after that drop. Returns its answer to the client.
+/// learns this from a configuration `later` epochs after that drop. Returns its response to the client.
 fn race_bucket_drop(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();

@@ -31,7 +31,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
     fixture.receive(2, copy);
 }
 
-/// True if the node acknowledged the replicated record, false if it refused its epoch; else `None`.
+/// True if the node acknowledged the replicated record, false if it rejected its epoch; else `None`.
 fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
     let responses = fixture.take_sent(|message| match message {
         Message::Replicated {
@@ -92,7 +92,7 @@ fn down_source_does_not_block_other_transfers() {
     );
 }
 
-/// Returns how many records the node says it has already.
+/// Returns how many records a transfer request lists as already present.
 fn claimed_count(pull: &SentRead) -> usize {
     let RangeKind::Transfer {
         existing_hashes: hashes,
@@ -197,7 +197,7 @@ fn read_switch_waits_for_all_transfers() {
             .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
             .count()
     };
-    assert_eq!(ballots(&mut fixture), 0, "n4 would answer reads without it");
+    assert_eq!(ballots(&mut fixture), 0, "n4 would serve reads without the data");
     send_progress(&mut fixture, 4, |_| {});
     fixture.advance_ms(5_000);
     assert_ne!(ballots(&mut fixture), 0);
@@ -337,7 +337,7 @@ fn ring_change_can_be_aborted_until_reads_switch() {
     assert_eq!(fixture.error_code(late), "conflict");
 }
 
-/// The GC epochs are all that is left of keys whose tombstones were collected.
+/// GC epochs must move with the data, because they are the only trace of keys whose tombstones were purged.
 #[test]
 fn new_owner_adopts_gc_epochs_of_old_owners() {
     let mut fixture = Fixture::new(5);
@@ -351,7 +351,7 @@ fn new_owner_adopts_gc_epochs_of_old_owners() {
         time_share: 0,
         missing: <_>::default(),
     });
-    // The next page names only the slots from its own start on.
+    // Later pages omit this slot's GC epoch, so the node must adopt it from the first page.
     page.last_key = Some(pull.request.keys.start.clone());
     fixture.send_page(&pull, Ok(page));
     fixture.advance_ms(300);

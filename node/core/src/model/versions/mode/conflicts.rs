@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_wire::Conflicts;
 
-/// The conflicts of a record, as far as their JSON pointers fit into a given number of bytes.
+/// The conflicting fields of a document, truncated to a limit on the total size of their JSON pointers.
 #[derive(Debug, Default)]
 pub(crate) struct ConflictList {
     pub(crate) by_pointer: Conflicts,

@@ -1,13 +1,13 @@
-//! Counters: integers that count on both sides of a network partition, count a retry once, and can be
-//! deleted. A write needs what its node remembers of earlier ones, so `replica::counter` applies it.
+//! Counters: integers that accept increments on both sides of a network partition, deduplicate retries, and
+//! can be deleted. `replica::counter` applies writes, which depend on the outcomes of earlier ones.
 //!
-//! The [`Counter`] is the whole state; version and version vector are computed from it. So the rest of
-//! the node sees one version: the decimal value, or a tombstone. The dot of that version holds a hash of
-//! the whole state. Digests, Merkle trees and read repair compare dots, and thus notice duplicates and
-//! deletes too, which change without the version vector.
+//! A [`Counter`] is the whole state, from which the record's version and version vector are derived. The rest
+//! of the node sees a single version: the decimal value, or a tombstone. That version's dot contains a hash
+//! of the whole state. Digests, Merkle trees and read repair compare dots, so they also detect duplicate
+//! corrections and deletes, which can change while the version vector stays the same.
 //!
-//! The version expires with the counter's last window. Its value changes when an earlier window ends, so
-//! whoever shows it to a client takes it from [`VersionSet::visible_at`].
+//! The version expires with the counter's last TTL window. Its value changes when an earlier window ends, so
+//! responses to clients must use [`VersionSet::visible_at`].
 
 mod compaction;
 pub(super) mod expiry;
@@ -51,16 +51,16 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
 };
 
 pub(super) const INCREMENT_RULES: WriteRules = WriteRules {
-    // A fold needs the same time on all copies of an increment.
+    // Counter compaction requires all copies of a retried increment to have the same time.
     uses_first_attempt_time: true,
-    // A retry gets a number even if the counter has expired since.
+    // A retry responds with 0 if the counter has expired since the first attempt.
     default_numeric_value: Some(0),
     ..WriteRules::PUT
 };
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a mode refuses each update that it does not name"
+    reason = "all other updates are rejected"
 )]
 fn effect_of_request(
     bucket: &BucketInfo,
@@ -110,7 +110,7 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
     Ok(())
 }
 
-/// Returns how long a window of a counter lasts, if this increment begins one.
+/// Returns the lifetime of the counter's new TTL window, in case this increment starts one.
 fn window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> WindowLifetime {
     let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
     match request.expires_at_ms {
@@ -145,7 +145,7 @@ impl RecordRules for Counter {
         }
     }
 
-    /// Hashes the value, because a fold changes the dot too.
+    /// Hashes the value instead of the dot, because compaction changes the dot but not the value.
     fn value_hash(&self, _: Dot, sibling: &Sibling) -> u32 {
         short_hash(sibling.value.as_deref().unwrap_or_default(), 0)
     }
@@ -170,7 +170,7 @@ impl RecordRules for Counter {
         set.includes(other)
     }
 
-    /// Takes the replica's word. Its version vector rightly lacks the shards that it has folded.
+    /// Always true: the replica's version vector may legitimately lack the shards that it has compacted.
     fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
@@ -188,9 +188,8 @@ impl VersionSet {
     /// Makes the state of a key in a counter bucket.
     #[must_use]
     pub fn of_counter(counter: Counter) -> Self {
-        // The base has an entry in the version vector, under a UUID that no node has. So the version
-        // vector is never empty, and a state whose shards were folded does not look older than one that
-        // still has them.
+        // The compacted base gets its own version vector entry, under a UUID that no node has. The vector is
+        // thus never empty, and a compacted state does not look older than one that still has the shards.
         let round = counter.base.round;
         let actor = Actor {
             uuid: NodeUuid::ANY,
@@ -235,7 +234,7 @@ impl VersionSet {
         Some(counter)
     }
 
-    /// Changes the counter, which is empty if the key is absent. Returns true if its state has changed.
+    /// Applies `change` to the counter, or to an empty one if the key is absent. True if the state changed.
     pub(crate) fn change_counter(&mut self, change: impl FnOnce(&mut Counter)) -> bool {
         let mut counter = self.counter().cloned().unwrap_or_default();
         change(&mut counter);
@@ -246,7 +245,7 @@ impl VersionSet {
         is_changed
     }
 
-    /// Computes the version and the version vector of a decoded counter. `None` if the record had its own.
+    /// Derives a decoded counter's version and version vector. `None` if the record wrongly stored its own.
     pub(super) fn finish_counter_decoding(self) -> Option<Self> {
         let ModeState::Counter(counter) = self.mode else {
             return None;
@@ -255,7 +254,7 @@ impl VersionSet {
         is_bare.then(|| Self::of_counter(*counter))
     }
 
-    /// Gives a new actor its shard, with one dot and no increment.
+    /// Creates an empty shard for a new actor, which uses up the actor's first dot.
     pub(super) fn open_shard(&mut self, actor: Actor) {
         self.change_counter(|counter| _ = counter.next_dot(actor));
     }

@@ -70,7 +70,7 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
         },
         needs_cluster_time: is_renewal,
         replaces_context: !is_renewal,
-        // All copies of a write must have the same rank.
+        // All copies of a retried write need the same time, so that they rank equally in conflicts.
         uses_first_attempt_time: true,
         may_be_backdated: matches!(edit.kind, EditKind::BlindPut | EditKind::PutAllFields),
         counts_changes: edit.kind.is_patch(),
@@ -103,7 +103,7 @@ fn effect_of_request(
                 (true, false) => EditKind::PutAllFields,
                 (true, true) => EditKind::BlindPut,
             };
-            // A put with a context changes only what differs, so it must not undo a concurrent renewal.
+            // A put with a context writes only its changes, so it must not undo a concurrent TTL renewal.
             let has_new_ttl = has_ttl && request.basis != Some(WriteBasis::CopiedExpiry);
             (kind, has_new_ttl || lacks_context || request.blind, false)
         }
@@ -157,7 +157,7 @@ impl RecordRules for Document {
         self.root.has_entry(|entry| test(entry.origin.dot))
     }
 
-    /// A delete leaves no dot, so this also compares what the writer was shown.
+    /// Also compares the context's field hashes, because a delete leaves no dot to compare.
     fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
         let is_same =
             || !set.is_all_tombstones() && context.field_hashes == View::of(self).hashes();
@@ -185,19 +185,19 @@ impl RecordRules for Document {
 
     fn decoded_bytes(&self) -> usize {
         let size = DocumentSize::of(&self.root);
-        // Names and leaves are in the JSON text, and in the buffers that they came from.
+        // Names and values are in memory twice: in the rendered JSON, and in their original buffers.
         (size.fields + 1) * size_of::<Field>() + 2 * size.bytes
     }
 }
 
 impl Document {
-    /// True if the dot of some entry passes the test. Renewals do not count: they leave contexts valid.
+    /// True if some entry's dot passes `test`. Ignores TTL renewals, which do not invalidate contexts.
     fn has_edit(&self, test: impl Fn(Dot) -> bool) -> bool {
         self.root
             .has_entry(|entry| !entry.is_renewal() && test(entry.origin.dot))
     }
 
-    /// Computes the version that the rest of the node sees.
+    /// Renders the document as the single version that the rest of the node works with.
     fn version(&self) -> (Dot, Sibling) {
         let view = View::of(self);
         let value = view.render();
@@ -211,7 +211,8 @@ impl Document {
                 uuid: NodeUuid::ANY,
                 epoch: 0,
             },
-            // Replicas remove an expired document at their own times, and must have equal dots meanwhile.
+            // Replicas remove an expired document at different times, so that removal must not change the
+            // dot.
             n: self.hash(|content| value.is_some() && *content == Content::Expired),
         };
         let version = Sibling {
@@ -235,7 +236,7 @@ impl Document {
         (dot, version)
     }
 
-    /// Hashes all entries. A dot and a path name one content, so it only matters whether that `is_missing`.
+    /// Hashes all entries. Dot and path determine a value, so of the value only `is_missing` is hashed.
     fn hash(&self, is_missing: impl Fn(&Content) -> bool) -> u64 {
         let mut hash = 0;
         self.root.for_each_field(&mut |field| {
@@ -281,7 +282,7 @@ impl VersionSet {
         self.mode = ModeState::Document(document);
     }
 
-    /// Computes the version of a decoded document. `None` if the record had its own.
+    /// Derives the version of a decoded document. `None` if the record wrongly stored a version of its own.
     pub(super) fn finish_document_decoding(mut self) -> Option<Self> {
         let version = self
             .document()
@@ -291,8 +292,8 @@ impl VersionSet {
         Some(self)
     }
 
-    /// Returns the tags of the writes that this state knows, ascending. Returns none if `other` cannot have
-    /// an unknown copy of them, as is usual: one of the states has then seen all that the other has.
+    /// Returns the sorted request tags of this state's writes, so that a merge can recognise their retries.
+    /// Empty in the usual case that one state dominates the other, which rules out unseen copies.
     fn dedup_tags_for_merge(&self, other: &Self) -> Vec<RequestTag> {
         if other.vector.dominates(&self.vector) || self.vector.dominates(&other.vector) {
             return Vec::new();

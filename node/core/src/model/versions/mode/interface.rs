@@ -1,4 +1,4 @@
-//! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
+//! The interface between bucket modes and the rest of the node: rules per bucket, per write and per record.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ use crate::model::versions::{
     writer_table::DatedOp,
 };
 
-/// What a mode decides for a whole bucket.
+/// The bucket-wide properties of a mode.
 #[derive(Debug)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "a table of independent answers"
+    reason = "the flags are independent"
 )]
 pub(crate) struct BucketRules {
     pub(crate) protocol: Protocol,
@@ -35,16 +35,16 @@ pub(crate) struct BucketRules {
     pub(crate) uses_timestamps: bool,
     /// True if keys have version numbers. These never repeat, not even in a later bucket of the same name.
     pub(crate) has_version_numbers: bool,
-    /// True if a value can get a new ttl without being written again.
+    /// True if a value can get a new TTL without being written again.
     pub(crate) supports_renewals: bool,
-    /// True if a delete without a context removes whatever is there.
+    /// True if a delete without a context removes the current value.
     pub(crate) supports_blind_deletes: bool,
     /// `Err` says why the bucket can have no secondary index.
     pub(crate) supports_indexes: Result<(), &'static str>,
 }
 
 impl BucketRules {
-    /// True if the owners vote on each change of a key, also on its expiry and on the repair of a record.
+    /// True if every change to a key goes through Paxos, including expiry and repair.
     pub(crate) const fn uses_consensus(&self) -> bool {
         matches!(self.protocol, Protocol::Consensus)
     }
@@ -56,7 +56,7 @@ impl BucketRules {
     }
 }
 
-/// How the replicas of a key come to hold the same state.
+/// The replication protocol of a bucket mode.
 #[derive(Debug)]
 pub(crate) enum Protocol {
     /// One replica applies a write, and the others merge its state, as in Dynamo.
@@ -65,29 +65,29 @@ pub(crate) enum Protocol {
     Consensus,
 }
 
-/// Returns what a request does to its key, or the error of a mode that does not take it.
+/// Translates a request into its effect on the key, or fails if the mode does not support the request.
 pub(crate) type WriteEffectFn = fn(&BucketInfo, &WriteRequest) -> Result<WriteEffect, ErrorBody>;
 
-/// What becomes of a retry whose first attempt was applied elsewhere.
+/// How a mode handles a retry whose first attempt was applied by another coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryHandling {
-    /// It is applied too, and a merge drops one copy. At worst a reader sees a second sibling.
+    /// The retry is applied too, and a merge drops one copy. At worst a reader sees a second sibling.
     Merged,
-    /// It is applied too, and the record keeps an entry that subtracts it. These entries take room, so only
-    /// a write whose sender knows of an earlier attempt counts as a retry.
+    /// The retry is applied too, and the record keeps an entry that subtracts it. These entries take space,
+    /// so only writes that their sender marks as resent are treated as retries.
     Subtracted,
-    /// It is never applied.
+    /// The retry is never applied a second time.
     NeverApplied,
 }
 
-/// When a ttl begins.
+/// The moment from which a write's TTL is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TtlStart {
     /// When the write was first sent, so that a retry does not extend it.
     FirstAttempt,
-    /// When the write is proposed, as a lease must.
+    /// When the write is proposed in Paxos, so that a lease lasts its full TTL.
     Proposal,
-    /// With the first write after the key's last expiry. Later writes join that window.
+    /// At the first increment since the counter last expired. Later increments expire together with it.
     CounterWindow,
 }
 
@@ -96,7 +96,7 @@ pub(crate) enum TtlStart {
 pub(crate) enum WriteEffect {
     /// Adds a value or a tombstone, in place of the siblings that the context covers.
     AddSibling,
-    /// Like `AddSibling`, but the value inherits a renewal of those that it replaces.
+    /// Like `AddSibling`, but the value inherits any TTL renewal of the versions that it replaces.
     UpdateSiblings,
     /// Gives the key's value the write's expiry, and adds no version.
     Renew,
@@ -114,26 +114,26 @@ pub(crate) enum WriteEffect {
     Restore(Arc<RestorePayload>),
 }
 
-/// What an [`WriteEffect`] demands of the coordinator.
+/// The rules that a coordinator must follow for one kind of [`WriteEffect`].
 #[derive(Clone, Copy, Debug)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "a table of independent answers"
+    reason = "the flags are independent"
 )]
 pub(crate) struct WriteRules {
     pub(crate) pre_read: PreReadRule,
-    /// True if a node that does not know the cluster's time must refuse the write.
+    /// True if a node that does not know the cluster's time must reject the write.
     pub(crate) needs_cluster_time: bool,
     /// True if the write replaces what its context covers. Otherwise a context is a condition.
     pub(crate) replaces_context: bool,
-    /// True if the key remembers the write under the time of its first attempt. Otherwise it takes the
-    /// present, so that an old date cannot make it forget the replaced writes early.
+    /// True if the write is recorded with the time of its first attempt. Otherwise the current time is used,
+    /// so that an old time cannot cause early eviction of the replaced writes' operation ids.
     pub(crate) uses_first_attempt_time: bool,
-    /// True if the write may be dated before its operation id, as `salvage` does to lose against others.
+    /// True if the write's time may precede its operation id's. `salvage` backdates writes to lose conflicts.
     pub(crate) may_be_backdated: bool,
-    /// The number in the reply if the key has none.
+    /// The number to put in the response if the key has no numeric value.
     pub(crate) default_numeric_value: Option<i64>,
-    /// True if the number in the reply is that of [`RecordRules::count_changes`].
+    /// True if the number in the response comes from [`RecordRules::count_changes`].
     pub(crate) counts_changes: bool,
 }
 
@@ -150,14 +150,14 @@ impl WriteRules {
     };
 }
 
-/// Whether a write must read a quorum first, although it has no condition and is no retry.
+/// Whether an unconditional first attempt of a write must be preceded by a quorum read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PreReadRule {
     No,
-    /// Only if its quorum is strict and a majority, so that the read finds all earlier such writes.
+    /// Read first only if the write quorum is a strict majority, so that the read sees all such writes.
     IfStrictMajority,
-    /// The write replaces what it finds on the bucket's R replicas. Where that would make it less available
-    /// than a put, it does without them. A removal needs at least one owner's record.
+    /// Read R replicas first, and replace the values found. The write proceeds without them if it would
+    /// otherwise be less available than a put, but a removal needs at least one owner's record.
     LikeGet {
         is_removal: bool,
     },
@@ -167,17 +167,16 @@ pub(crate) enum PreReadRule {
 /// How garbage collection shrinks a record that is not deleted.
 #[derive(Debug)]
 pub(crate) enum RecordCompaction<'a> {
-    /// It drops the [closed epochs](VersionSet::prunable_actors) from the version vector, while the key is
-    /// idle.
+    /// Drop the [retired actors](VersionSet::prunable_actors) from the version vector while the key is idle.
     PruneVector,
-    /// It folds the old shards of this counter, which may be busy meanwhile.
+    /// Compact the old shards of this counter, which may be incremented meanwhile.
     CompactCounter(&'a Counter),
 }
 
-/// What a mode says about one record. `self` is the mode's own state within `set`.
+/// The mode-specific behaviour of a record. `self` is the mode's own state within the argument `set`.
 ///
-/// The defaults are those of a dotted version vector set. [`VersionSet`] documents the methods that it
-/// offers under the same name.
+/// The defaults implement a dotted version vector set. Undocumented methods are described at the
+/// [`VersionSet`] methods of the same name.
 pub(crate) trait RecordRules {
     /// True if the version is computed from the mode's state. It is then not stored, and the record is never
     /// sent without its value.
@@ -205,7 +204,7 @@ pub(crate) trait RecordRules {
         ConflictList::with_limit(pointer_bytes_max)
     }
 
-    /// Counts what a write at `now_ms` has changed, which made this state from `before`.
+    /// Counts the changes from `before` to this state, for the response to a write at `now_ms`.
     fn count_changes(&self, _before: Option<&VersionSet>, _now_ms: u64) -> Option<i64> {
         None
     }
@@ -237,7 +236,7 @@ pub(crate) trait RecordRules {
         Context::new(set.vector.clone(), seen.collect()).with_timestamp(set.timestamp())
     }
 
-    /// Hashes a value that a reader is shown. A client that waits for a change compares these hashes.
+    /// Hashes a visible value. Long polls compare these hashes to detect a change.
     fn value_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
         context::short_hash(
             &dot.actor.uuid.get().to_le_bytes(),
@@ -245,7 +244,7 @@ pub(crate) trait RecordRules {
         )
     }
 
-    /// Returns the number for the reply to a write, if the key is one.
+    /// Returns the key's value for the response to a write, if the key is a counter.
     fn numeric_value(&self) -> Option<i64> {
         None
     }
@@ -259,7 +258,7 @@ pub(crate) trait RecordRules {
             .min()
     }
 
-    /// Returns when the write with this dot expires, if it has joined a [window](TtlStart::CounterWindow).
+    /// Returns when the increment with this dot expires. `None` for modes other than counters.
     fn window_end(&self, _dot: Dot) -> Option<WindowEnd> {
         None
     }
@@ -268,7 +267,7 @@ pub(crate) trait RecordRules {
         set.build_delta(before, op_ids, set.mode.clone())
     }
 
-    /// Here `self` may also belong to `other`, if `set` is empty.
+    /// See [`VersionSet::includes`]. If `set` is empty, `self` is the mode state of `other`.
     fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.vector.dominates(&other.vector)
     }
@@ -282,7 +281,7 @@ pub(crate) trait RecordRules {
         merged.dominates(&set.vector)
     }
 
-    /// Returns when the mode's state last changed, in unix milliseconds, if the versions do not tell.
+    /// Returns when the mode's state last changed, in Unix milliseconds, if tracked apart from the versions.
     fn modified_at_ms(&self) -> Option<u64> {
         None
     }
@@ -297,12 +296,12 @@ pub(crate) trait RecordRules {
     }
 }
 
-/// Returns the error for a request that does not fit the bucket. `why` continues "bucket NAME".
+/// Returns an `invalid_argument` error whose message is the bucket's name followed by `why`.
 pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
     invalid(format!("bucket {:?} {why}", bucket.name))
 }
 
-/// Returns the error for an update that only other modes take.
+/// Returns the error for a kind of update that the bucket's mode does not support.
 pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> ErrorBody {
     let why = match update {
         UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire => {

@@ -1,4 +1,4 @@
-//! The mode in which the last write wins: only the version with the highest (stamp, dot) is kept.
+//! The mode in which the last write wins: only the version with the highest (timestamp, dot) is kept.
 //!
 //! Each write gets a timestamp (`HlcTimestamp`) above everything that it has seen. So if a state's version
 //! vector covers a dot, the state's timestamp is at least that dot's. The state with the greater version
@@ -32,8 +32,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     supports_indexes: Ok(()),
 };
 
-/// A write that has read the highest timestamp of a majority wins over all earlier writes, even if the
-/// nodes' clocks differ.
+/// Reading a majority first lets a write take a timestamp above all earlier writes, despite clock skew.
 pub(super) const OVERWRITE_RULES: WriteRules = WriteRules {
     pre_read: PreReadRule::IfStrictMajority,
     ..WriteRules::PUT
@@ -46,7 +45,7 @@ impl RecordRules for Lww {}
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a mode refuses each update that it does not name"
+    reason = "all other updates are rejected"
 )]
 fn effect_of_request(
     bucket: &BucketInfo,
@@ -74,16 +73,16 @@ pub(crate) fn put(
 }
 
 impl VersionWrite {
-    /// True if a second copy of this write can do no harm, because its timestamp is not above the first's.
+    /// True if reapplying this write is harmless, because its timestamp is no later than its first attempt's.
     pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
         self.timestamp
             .is_some_and(|at| Some(at.ms()) <= self.sent_ms)
     }
 
-    /// Returns the timestamp under which this write enters `local`, if it has one.
+    /// Returns the last-write-wins timestamp to store for this write; `None` in other modes.
     ///
-    /// That is above everything that the writer has read. A first attempt is also above the local version. A
-    /// retry is not: it could then replace a version that has superseded its first attempt.
+    /// It is raised above every version that the client has read. A first attempt is also raised above the
+    /// local version. A retry is not, or it could replace a version that superseded its first attempt.
     pub(in crate::model::versions) fn effective_timestamp(
         &self,
         local: &VersionSet,

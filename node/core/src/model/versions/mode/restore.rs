@@ -36,11 +36,11 @@ use crate::model::{
     },
 };
 
-/// The clock error, in milliseconds, up to which a write during a restore wins over the restored value.
+/// The clock skew, in milliseconds, up to which a write during a restore wins over the restored value.
 pub const SKEW_MAX_MS: u64 = 60_000;
 
-/// Equal restores share an operation id only within a period of this many milliseconds. Much later, the key
-/// may be absent again, while a replica that has yet to collect its tombstone remembers the id as deleted.
+/// Identical restores share an operation id only within a period of this length. Otherwise a later restore of
+/// a key that was deleted again could be dropped by a replica whose tombstone still lists the id.
 const OP_ID_PERIOD_MS: u64 = 300_000;
 
 pub(super) const RESTORE_RULES: WriteRules = WriteRules {
@@ -49,7 +49,7 @@ pub(super) const RESTORE_RULES: WriteRules = WriteRules {
     ..WriteRules::PUT
 };
 
-/// The admission of the writes that make up a restore.
+/// Write checks without any condition or limit, for the individual writes of a restore.
 pub(crate) const UNLIMITED: WriteChecks = WriteChecks {
     precondition: Precondition::None,
     disk_low: false,
@@ -109,7 +109,7 @@ impl RestorePayload {
         );
         let mut hash = Xxh3::with_seed(request_hash);
         hash.update(&rmp_serde::to_vec(&parts).expect("writing to memory cannot fail"));
-        // The field with the version of a UUID is cleared, so that the id never seems to have a date.
+        // Clear the UUID version bits, so that the id is never parsed as containing a time.
         OpId {
             principal: 0,
             id: hash.digest128() & !(0xf << 76),
@@ -137,7 +137,7 @@ impl RestorePayload {
         stored == expected && local.conflicts() == self.conflicts
     }
 
-    /// Checks the disk, and that `local` has nothing that the write's context has not seen.
+    /// Rejects the restore if the disk is full, or if the key has changed since its context was read.
     pub(crate) fn check(
         &self,
         local: Option<&VersionSet>,
@@ -202,7 +202,7 @@ impl RestorePayload {
         coordinated
     }
 
-    /// Replaces a document. Each layer ranks below the previous one, so the same values are shown again.
+    /// Restores a document, then writes the conflict `layers` with older times, so that the same values win.
     pub(crate) fn put_document(
         &self,
         local: Option<&VersionSet>,

@@ -1,8 +1,8 @@
 //! Members of sets: an observed-remove set (OR-set) whose tags are the operation ids of the adds.
 //!
-//! An add is a blind put of the empty value. A remove that has seen one copy of a retried add ends them all.
-//! So an add must not simply replace the adds that its coordinator holds: it may be such a copy, and would
-//! take along adds that no remove has seen. The empty values stay side by side instead, and readers see one.
+//! An add is a blind put of the empty value. A remove that has seen one copy of a retried add removes all its
+//! copies. An add must therefore not replace earlier adds: if it is a retry that was already removed, adds
+//! that no remove has seen would be lost with it. They stay as siblings instead, and readers see one.
 
 use std::cmp::Reverse;
 
@@ -16,8 +16,8 @@ use crate::model::versions::{
     write_checks::{Rejection, WriteChecks},
 };
 
-/// A member keeps its newest adds, this many. An older add is lost only if removes have seen all of these,
-/// and it has begun before them.
+/// The number of newest adds kept for each set member. Dropping an older add has a visible effect only if
+/// removes cover all of these newer ones.
 const ADDS_PER_MEMBER_MAX: usize = 8;
 
 /// Applies an add to `local`, the merged state of its item.
@@ -27,7 +27,7 @@ pub(crate) fn add(
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
-    // Adds limit their own number, so earlier ones do not count as siblings.
+    // The number of adds is bounded separately, so they do not count towards the sibling limit.
     admission.check_with_growth(local, &write, |local| {
         check_siblings(local, &write, admission, 0)
     })?;
@@ -53,7 +53,7 @@ impl Sibling {
 }
 
 impl VersionSet {
-    /// Returns the values that a reader is shown at `now_ms`. Of the empty ones, that is the last to expire.
+    /// Returns the values visible at `now_ms`. Of a set member's adds, only the last to expire is included.
     pub fn visible_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
         let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
@@ -62,8 +62,8 @@ impl VersionSet {
         live.filter(move |(dot, sibling)| !sibling.is_set_member() || Some(*dot) == last)
     }
 
-    /// Returns the versions that the answer to the write `op` lists: its `new` one, tombstones, and what a
-    /// reader is shown. An add stands for the other adds of its member.
+    /// Returns the versions to list in the response to the write `op`: its `new` version, tombstones and live
+    /// values. Only one add of a set member is listed, preferably that of `op`.
     pub(crate) fn visible_to_writer(
         &self,
         op: OpId,
@@ -94,7 +94,7 @@ impl VersionSet {
             .collect();
         adds.sort_by_key(|(_, existing)| Reverse(existing.age_order()));
         let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
-        // The latest add sets the member's ttl.
+        // The latest add sets the member's TTL.
         replaced.extend(adds.into_iter().filter(|(_, existing)| {
             let is_earlier =
                 existing.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);

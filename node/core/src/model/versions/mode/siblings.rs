@@ -4,11 +4,11 @@
 //! [`VersionSet`] holds the current versions of a key, and a version vector that covers every dot that the
 //! replica has seen. If a replica has seen a version but no longer holds it, a later write has superseded
 //! that version. If it has not seen the version, a merge keeps that version beside its own, as a *sibling*.
-//! The vector is in `version_vector`, `dot_allocation::coordinate` creates versions, and `merge_siblings` merges them.
-//! An *operation* is one write of a client, including its retries.
+//! `dot_allocation::coordinate` creates versions, and `merge_siblings` merges them. An *operation* is one
+//! write of a client, including its retries.
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
-//! contexts would therefore accumulate tombstones and expired values without end. These *dead* versions
+//! contexts would therefore accumulate tombstones and expired values indefinitely. These *dead* versions
 //! have no value to lose, so the coordinator drops them whenever it creates a version. The version vector
 //! still covers them, so a merge drops them on the other replicas too.
 
@@ -31,7 +31,8 @@ use crate::model::versions::{
 };
 
 impl VersionSet {
-    /// Merges the versions, and adds the discarded ones to `superseded`. Returns true if the versions changed.
+    /// Merges the versions, and adds the discarded ones to `superseded`. Returns true if the versions
+    /// changed.
     ///
     /// A version survives if both sides have it. It also survives if the side without it has neither
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
@@ -236,7 +237,7 @@ pub(crate) struct ExpiredValueLimits {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "a mode refuses each update that it does not name"
+    reason = "all other updates are rejected"
 )]
 fn effect_of_request(
     bucket: &BucketInfo,
@@ -260,7 +261,7 @@ pub(crate) fn put(
     write: VersionWrite,
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
-    // All adds of a set's member count as one value. But blind puts of the empty value must not pile up.
+    // A set member's adds count as one sibling, except against empty puts, which could otherwise pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
     admission.check_with_growth(local, &write, |local| {
@@ -284,9 +285,9 @@ pub(super) fn apply_checked_write(
     coordinate(pruned.as_ref().or(local), allocator, write)
 }
 
-/// Refuses a value that would create too many siblings, or too large ones. Only live versions
+/// Rejects a value that would create too many siblings, or too large ones. Only live versions
 /// count. A write that replaces at least as much as it adds always passes.
-/// Of the empty values that stay, at most `members_max` count.
+/// At most `members_max` of the empty values (set adds) that the write does not replace are counted.
 pub(super) fn check_siblings(
     local: &VersionSet,
     write: &VersionWrite,

@@ -46,7 +46,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     supports_indexes: Ok(()),
 };
 
-/// Returns what a request does to the value.
+/// Translates a write request into an update of a strong key. Fails if its operand is invalid.
 pub(crate) fn update_of_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
@@ -54,7 +54,7 @@ pub(crate) fn update_of_request(
     let value = request.value.clone();
     Ok(match request.update {
         UpdateKind::Set => apply::Update::Set(value),
-        // An empty suffix creates the item, and leaves a value as it is.
+        // A set add appends nothing, which creates a missing item and leaves an existing value unchanged.
         UpdateKind::Append | UpdateKind::Add => {
             apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
         }
@@ -110,7 +110,7 @@ impl RecordRules for StrongState {
         self.ops.len() + self.writer_table.len()
     }
 
-    /// Takes the replica's word. If it has a greater ballot, its version vector rightly names only that one.
+    /// Always true: a replica with a higher ballot has only that ballot in its version vector.
     fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
@@ -132,7 +132,7 @@ impl RecordRules for StrongState {
             }),
         };
         let mut delta = set.build_delta(before, op_ids, mode);
-        // A proposal with so many operations that none of the older ones is left needs no base.
+        // If the proposal has evicted all older operations, the delta is the full state and needs no base.
         if delta.partial == *set {
             delta.base = VersionVector::new();
         }
@@ -149,7 +149,7 @@ impl RecordRules for StrongState {
 }
 
 impl StrongState {
-    /// Rebuilds the state of a delta exactly. False unless `local` is the state that it was proposed on.
+    /// Rebuilds the full state from this delta. False unless `local` is exactly the proposal's base state.
     pub(super) fn rebuild_from_delta(&mut self, base: &VersionVector, local: &VersionSet) -> bool {
         // The version vector of a strong state is the dot of its ballot, and one ballot names one state.
         let Some(before) = local.strong().filter(|_| local.vector == *base) else {

@@ -1,4 +1,4 @@
-//! Tests that the decoder refuses malformed version vectors and varints.
+//! Tests that the decoder rejects malformed version vectors and varints.
 
 use crate::model::versions::codec::{Malformed, Reader};
 

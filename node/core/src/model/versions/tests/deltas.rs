@@ -1,4 +1,4 @@
-//! Deltas: what they leave out, and who can complete them. `model` sends them in every history.
+//! Tests which data deltas omit, and which replicas can apply them. `reference_model` exercises them too.
 
 use proptest::prelude::*;
 
@@ -96,14 +96,14 @@ proptest! {
         for (n, count) in (1..).zip(batches) {
             let commands: Vec<_> = ids.by_ref().take(count).map(increment).collect();
             let ballot = Ballot { round: Round::first(1 << 32), n };
-            let before = states.last().expect("it begins with one");
+            let before = states.last().expect("there is an initial state");
             let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
             let next = next.expect("an increment changes the key");
             let Delta { base, partial } = next.delta_since(before, &[]);
             prop_assert!(partial.recent_op_count() <= count);
             for local in &states {
                 let mut state = partial.clone();
-                // A proposal that has pushed out all older operations is whole, and needs no base.
+                // A proposal that has evicted all older operations is a full state, and needs no base.
                 let fits = local == before || partial == next;
                 prop_assert_eq!(state.complete_delta(&base, Some(local)), fits);
                 prop_assert!(!fits || state == next);

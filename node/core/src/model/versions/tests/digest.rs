@@ -26,7 +26,7 @@ pub(super) fn assert_matches_full_merge(a: &VersionSet, b: &VersionSet) {
         .expect("no dot is reused")
     {
         Some(merged) => assert_eq!(merged, merge_of(a, b)),
-        None => assert!(unseen(b), "{b:?} has nothing that {a:?} has not"),
+        None => assert!(unseen(b), "{b:?} has no value that {a:?} lacks"),
     }
 }
 

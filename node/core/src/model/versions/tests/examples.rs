@@ -23,7 +23,7 @@ fn values(version_set: &VersionSet) -> Vec<&str> {
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.merge(b).expect("tests mint each dot once");
+    merged.merge(b).expect("no dot is reused");
     merged
 }
 
@@ -114,7 +114,7 @@ fn reused_op_id_is_rejected() {
     assert_eq!(
         elsewhere,
         ApplyOutcome::OpIdReused,
-        "it has read its own result"
+        "the context already contains this id"
     );
 }
 
@@ -256,8 +256,8 @@ fn overwritten(times: u128, pause_ms: u64) -> VersionSet {
 #[test]
 fn recent_op_ids_are_bounded_by_count_and_age() {
     let slow = overwritten(200, 1_000);
-    // Each of these ids is a writer of its own, so the writer table has those of 30 more seconds.
-    // Ids are forgotten at folds, so the tail since the last fold comes on top.
+    // Each id counts as a separate writer, so the writer table keeps 30 more seconds of ids. Ids are evicted
+    // only when the tail is flushed, so the current tail adds to the count.
     assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.superseded_ops().count()));
     let burst = overwritten(200, 10);
     assert_eq!(
@@ -279,7 +279,7 @@ fn superseded_op_ids_expire_after_15_minutes() {
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
     let current = apply_write(Some(&current), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
-    assert!(current.find_op(op(2)).is_some(), "it is live still");
+    assert!(current.find_op(op(2)).is_some(), "still live");
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn retry_older_than_dedup_horizon_is_rejected() {
     let outcome = coordinate(Some(&current), &mut dot_allocator(2), old);
     assert!(
         matches!(outcome, ApplyOutcome::NewVersion { .. }),
-        "it is known not to be"
+        "a write after the horizon cannot be a forgotten retry"
     );
 }
 

@@ -20,7 +20,7 @@ fn put_expiring(
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    let changed = merged.merge(b).expect("one version under two forms");
+    let changed = merged.merge(b).expect("no dot is reused");
     assert_eq!(changed, merged != *a);
     merged
 }
@@ -33,7 +33,7 @@ fn expiry_leaves_tombstone_with_same_dot() {
     assert!(expired.expire(EXPIRY_MS) && !expired.expire(EXPIRY_MS));
     assert!(
         expired.reads_as_deleted(0),
-        "whatever a clock says from now on"
+        "expiry is permanent, even if the clock goes back"
     );
     assert_eq!(expired.version_vector(), whole.version_vector());
     assert_eq!(expired.context(), whole.context());

@@ -1,6 +1,6 @@
 //! Tests last-write-wins version sets against a model.
 //!
-//! In the model, a replica knows a set of (stamp, dot) pairs and holds the greatest. Clocks may be
+//! In the model, a replica knows a set of (timestamp, dot) pairs and holds the greatest. Clocks may be
 //! arbitrarily wrong, replicas may lose keys, and contexts may be arbitrarily old.
 
 use std::collections::BTreeSet;
@@ -125,7 +125,7 @@ impl LwwModel {
         seen_writes.extend(read);
         assert!(
             seen_writes.iter().all(|(other, _)| *other < timestamp),
-            "above all it has seen"
+            "a new timestamp exceeds all seen ones"
         );
         seen_writes.insert((timestamp, dot));
         self.states[replica] = Some(version_set);

@@ -86,7 +86,7 @@ pub(super) struct CausalModel {
     /// Every write so far: its operation id, its causal context, and the writes that its author had seen.
     writes: Vec<(OpId, Context, OpIdSet)>,
     causal_past: BTreeMap<OpId, OpIdSet>,
-    /// The delta of every new version, with all that its coordinator knew afterwards.
+    /// The delta of every new version, with the writes that its coordinator had seen after applying it.
     deltas: Vec<(Delta, OpIdSet)>,
 }
 
@@ -182,7 +182,7 @@ impl CausalModel {
                 stored.record_replaced_ops(op, &context, sample::NOW_MS, sample::NOW_MS);
             }
             ApplyOutcome::OpIdReused | ApplyOutcome::TooOld | ApplyOutcome::LeaseExhausted => {
-                unreachable!("not here")
+                unreachable!("the model generates only valid writes")
             }
         }
     }

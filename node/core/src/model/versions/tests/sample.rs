@@ -11,14 +11,14 @@ use crate::model::versions::{
     RetryStatus, Sibling, VersionSet, VersionVector, VersionWrite, coordinate,
 };
 
-/// The time of all test writes, in unix milliseconds.
+/// The time of all test writes, in Unix milliseconds.
 pub(crate) const NOW_MS: u64 = 1_750_000_000_000;
 
 pub(crate) fn uuid(node: u8) -> NodeUuid {
     NodeUuid::new(u128::from(node) << 96 | 0xabcd)
 }
 
-/// Returns the generator of actors for a test node that has never restarted.
+/// Returns the dot allocator of a test node that has never restarted.
 pub(crate) fn dot_allocator(node: u8) -> DotAllocator {
     DotAllocator::new(uuid(node), 1, 10_001)
 }

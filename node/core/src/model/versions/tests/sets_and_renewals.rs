@@ -1,11 +1,11 @@
-//! What was removed stays removed, through retried adds and through renewals.
+//! Tests that retried set adds and TTL renewals never revive removed values.
 
 use proptest::prelude::*;
 
 use super::sample::{self, NOW_MS, apply_write, dot_allocator, put};
 use crate::model::versions::{ApplyOutcome, DotAllocator, VersionSet, VersionWrite, coordinate};
 
-/// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
+/// Merges two states, and checks that the reverse order and a digest merge give the same result.
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
@@ -27,7 +27,7 @@ fn expiries(state: &VersionSet) -> Vec<Option<u64>> {
         .collect()
 }
 
-/// Applies an add. A greater `id` is that of a later one.
+/// Applies a set add. Adds with a greater `id` count as later.
 fn add(
     local: &VersionSet,
     dot_allocator: &mut DotAllocator,

@@ -1,4 +1,4 @@
-//! Which requests each eventually consistent mode takes.
+//! Tests which kinds of update each eventually consistent mode supports.
 
 use quorate_wire::{BucketInfo, Mode, UpdateKind, WriteRequest};
 

@@ -1,4 +1,4 @@
-//! Which writes each mode admits.
+//! Tests the preconditions and limits that each mode checks before a write.
 
 use quorate_wire::Limit;
 

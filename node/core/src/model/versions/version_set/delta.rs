@@ -1,4 +1,4 @@
-//! Deltas: the state after a write, without what the state before it already had.
+//! Deltas: the changes made by one write, which are replicated instead of the key's full state.
 //!
 //! A delta has the whole version vector and the description of every version. It leaves out the values of the
 //! older versions, and the operation ids that the write did not touch. Its *base* is the version vector
@@ -7,7 +7,7 @@
 //! version vector as if it had merged the whole state. This is the causal delta-merging condition of
 //! "Delta State Replicated Data Types" (Almeida, Shoker, Baquero).
 //!
-//! Not decided here: when a delta is worth sending, and what follows if its base is missing.
+//! The callers decide when to send a delta, and what to do if a replica lacks its base.
 
 use bytes::Bytes;
 
@@ -25,7 +25,7 @@ impl VersionSet {
         self.rules().delta_since(self, before, op_ids)
     }
 
-    /// Returns the delta of the versions and operation ids, with `mode` as the state of its mode.
+    /// Builds a delta of the versions and operation ids. `mode` supplies the mode-specific part.
     pub(in crate::model::versions) fn build_delta(
         &self,
         before: &Self,
@@ -55,7 +55,7 @@ impl VersionSet {
         Delta { base, partial }
     }
 
-    /// Takes the values that this outline lacks from `local`. False if `local` does not include `base`.
+    /// Fills in the values that this delta omits from `local`. False if `local` cannot apply the delta.
     pub(in crate::model::versions) fn complete_values(
         &mut self,
         base: &VersionVector,
@@ -83,7 +83,7 @@ impl VersionSet {
                 Some(None) => {}
                 // The version is superseded here, so the merge drops it.
                 None if !has_timestamp => {}
-                // Timestamps decide which version stays, so this one might, without its value.
+                // Under last-write-wins, this version could win the merge although its value is missing.
                 None => return false,
             }
         }

@@ -1,11 +1,11 @@
 //! Remembers the ids of operations whose versions were superseded, so that a retry is not applied twice.
 //!
-//! The list is limited by count and by age, and ids that leave it go to the writer table, which is stored
-//! among them. Forgetting an id can bring back a duplicate, but cannot lose a version.
+//! The list is limited by count and by age. Beyond that, only each writer's last id is kept (see
+//! `writer_table`). Forgetting an id can let a duplicate through, but cannot lose a version.
 //!
-//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which writes
-//! change, and an immutable *page*, which they share. Now and then the tail is *flushed* into a new page,
-//! and only then are ids forgotten.
+//! To keep writes cheap however long the list is, it has two parts: a short mutable *tail*, and an immutable
+//! *segment* that successive states share. Periodically the tail is *flushed* into a new segment, and only
+//! then are ids evicted.
 
 mod segment;
 
@@ -35,20 +35,20 @@ pub const RECENT_BURST_MS: u64 = 10_000;
 /// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
 pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
 
-/// A list with fewer ids has no page.
+/// The number of ids at which the first immutable segment is created.
 const SEGMENT_OPS_MIN: usize = 32;
 
-/// Expired ids stay in a page for this many more milliseconds, so that not each of them costs a new page.
+/// How long expired ids may stay in a segment, so that it is not rebuilt each time one expires.
 const SEGMENT_GRACE_MS: u64 = 60 * 1_000;
 
 /// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
-/// these are divided between page and tail.
+/// these are divided between segment and tail.
 #[derive(Clone, Debug, Default, Eq)]
 pub(crate) struct RecentOps {
     segment: OpIdSegment,
-    /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the page.
+    /// The ids since the last flush, strictly ascending by hash. An entry overrides that of the segment.
     tail: Vec<RecentOp>,
-    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
+    /// The ids of operations sent up to this time, in Unix milliseconds, may have been dropped.
     pub(crate) dedup_horizon_ms: u64,
 }
 
@@ -60,7 +60,7 @@ impl PartialEq for RecentOps {
 }
 
 impl RecentOps {
-    /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
+    /// Makes a list from an encoded segment, which may be empty, and a tail. `None` if either is malformed.
     pub(crate) fn from_parts(
         segment: Bytes,
         tail: Vec<RecentOp>,
@@ -74,7 +74,7 @@ impl RecentOps {
         })
     }
 
-    /// Returns a list without ids that has forgotten as much as this one.
+    /// Returns an empty list with the same deduplication horizon.
     pub(crate) fn without_ops(&self) -> Self {
         Self {
             dedup_horizon_ms: self.dedup_horizon_ms,
@@ -82,12 +82,12 @@ impl RecentOps {
         }
     }
 
-    /// Returns the encoded page, which is empty if there is none, and the tail.
+    /// Returns the encoded segment, which is empty if there is none, and the tail.
     pub(crate) fn parts(&self) -> (&Bytes, &[RecentOp]) {
         (self.segment.bytes(), &self.tail)
     }
 
-    /// Replaces the page by equal bytes in another buffer.
+    /// Replaces the segment by equal bytes in another buffer.
     pub(crate) fn reuse_buffer(&mut self, bytes: Bytes) {
         self.segment.reuse_buffer(bytes);
     }
@@ -121,7 +121,7 @@ impl RecentOps {
         self.find(op).is_some()
     }
 
-    /// True if an operation that is not found may have been dropped.
+    /// True if `target`, which is not in the list, may have been evicted from it.
     pub(crate) fn may_have_evicted(&self, target: DatedOp) -> bool {
         let in_segment = self.segment.iter_from(target.op);
         let later = in_segment.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
@@ -168,7 +168,7 @@ impl RecentOps {
     /// Adds the ids that another replica remembers. Returns true if the list changed.
     pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
         if self.segment.is_empty() && !theirs.segment.is_empty() {
-            // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
+            // Fast path for merging a full list into a delta: share the segment instead of copying its ids.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
             self.segment = theirs.segment.clone();
             for entry in ours {
@@ -211,11 +211,11 @@ impl RecentOps {
         }
     }
 
-    /// Flushes the tail into a new page if that is due. A flush forgets the oldest ids beyond the limits, and
-    /// records the time up to which ids were forgotten.
+    /// Flushes the tail into a new segment if that is due. A flush forgets the oldest ids beyond the limits,
+    /// and records the time up to which ids were forgotten.
     ///
-    /// The ids from around `now_ms` stay, even if the list has later dates: those come from a wrong clock, or
-    /// the cluster's time has gone back. A node that does not know that time passes zero, and no id ages.
+    /// Ids from around `now_ms` are kept even if the list has later times, which result from a wrong or
+    /// corrected clock. A node that does not know the cluster's time passes zero, so that no id ages out.
     pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
         if !self.is_flush_due() {
             return;
@@ -248,19 +248,19 @@ impl RecentOps {
         self.tail = Vec::new();
     }
 
-    /// The ids themselves decide when a flush is due, not their number. So replicas flush at the same write
-    /// even if they have come by different ways, and then have equal pages again.
+    /// True if the tail should be flushed into a new segment. The ids' hashes trigger this, so replicas with
+    /// different histories flush at the same write, and end up with identical segments.
     fn is_flush_due(&self) -> bool {
         if self.segment.is_empty() {
             return self.tail.len() >= SEGMENT_OPS_MIN;
         }
-        // Each write stores the tail, and each flush the page. Their sum is least near the square root.
+        // Each write stores the tail and each flush the segment, so sqrt(len) minimizes the bytes written.
         let interval = self.segment.len().isqrt().next_power_of_two();
         let ends_tail = |entry: &RecentOp| entry.op.is_sampled_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
-    /// Moves the ids of the page into the tail.
+    /// Moves the ids of the segment into the tail.
     fn unpack_segment(&mut self) {
         self.tail = self.iter().collect();
         self.segment = OpIdSegment::default();

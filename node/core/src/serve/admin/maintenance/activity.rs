@@ -1,4 +1,4 @@
-//! Combines what the nodes report for `top` and `slow_log`.
+//! Merges the nodes' reports for `quorate top` and `quorate slow`.
 
 use quorate_wire::{MaintenanceReply, Response, SlowReport};
 

@@ -21,7 +21,7 @@ pub(super) fn report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
             continue;
         };
         if !complete {
-            let reason = format!("{holder} is still loading its hints");
+            let reason = format!("{holder} is still reading its hints");
             reply.reasons.push(reason);
         }
         for (owner, totals) in totals {

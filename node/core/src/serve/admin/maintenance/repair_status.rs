@@ -1,6 +1,6 @@
-//! Asks every member for the state of its anti-entropy with each peer, and compares the answers.
+//! Asks every member for the state of its anti-entropy with each peer, and compares the responses.
 //!
-//! Each node reports for itself; a silent node counts as not synchronised. The Merkle root hashes
+//! Each node reports for itself; an unresponsive node counts as not synchronised. The Merkle root hashes
 //! of two nodes are taken at slightly different moments, so they may differ during writes although
 //! nothing is wrong. `quorate_wire::ConvergenceWait` draws a conclusion from several replies.
 
@@ -16,7 +16,7 @@ use crate::{
 /// Maximum number of reasons that a reply gives for replicas not being in sync.
 const REASONS_MAX: usize = 20;
 
-/// Builds the report. With a `placement`, it covers only the replicas of buckets that are placed so.
+/// Builds the report. If `placement` is given, it covers only the buckets with that placement.
 pub(super) fn report(
     cx: &Cx<'_>,
     responses: &Gather<AskRoots>,
@@ -58,8 +58,7 @@ pub(super) fn report(
     Response::Maintenance(MaintenanceReply::Repair(reply))
 }
 
-/// Adds `node`'s report on one pair of replicas to the reply. Both nodes report each pair; the
-/// reply gets the report of the pair's leader, the node that starts their anti-entropy.
+/// Adds `node`'s report on one pair of replicas to the reply.
 fn add_pair_report(
     cx: &Cx<'_>,
     node: NodeId,
@@ -74,8 +73,7 @@ fn add_pair_report(
         pairs.find(|their| their.peer == node && their.placement == pair.placement)
     });
     let equal = mirror.is_some_and(|mirror| mirror.root == pair.root);
-    // Both nodes of a replica pair report on it. Use the report of the node that starts their
-    // anti-entropy, or the other node's if that one has not answered.
+    // Both nodes of a pair report on it. Prefer the report of the node that initiates their anti-entropy.
     if !pair.is_initiator && mirror.is_some() {
         return;
     }

@@ -14,7 +14,7 @@ use crate::{
     storage::ring::store_transfer_share,
 };
 
-/// Answers an operator. A new `percent` is confirmed once the members that are up have stored it.
+/// Shows or sets the transfer share. A change is acknowledged once all members that are up have stored it.
 pub(super) fn begin(
     cx: &mut Cx<'_>,
     origin: Origin,
@@ -62,7 +62,7 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Puts a value that has won into force, and stores it.
+/// Applies and persists a transfer share. The caller must have checked that it is the latest.
 pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, continuation: Continuation) {
     cx.governor.transfer_share = share;
     cx.out

@@ -1,11 +1,10 @@
 //! Checks one page of all nodes' records for `verify`: is each record readable, is it on its
 //! owners, and do all owners hold the same?
 //!
-//! Every node reads its records from disk, beginning at the same key. The page ends where the first
-//! node stopped, so that all nodes have covered it, and the next page begins there. While clients
-//! write, replicas differ for moments. So each finding is checked three times, and reported only if
-//! it stays *exactly* the same. Nodes that are down or silent are named, and their records are not
-//! checked.
+//! Every node reads its records from disk, beginning at the same key. The page ends at the lowest key at
+//! which any node stopped, and the next page begins there. Concurrent writes make replicas differ briefly, so
+//! a finding is reported only if it is *exactly* the same in three rounds. Nodes that are down or
+//! unresponsive are listed in the reply, and their records are not checked.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +35,7 @@ use crate::{
 
 /// How many times a page is read before the problems that persist are reported.
 const ROUNDS: u32 = 3;
-/// How many times a round asks a silent node.
+/// How many times a round sends its request to an unresponsive node.
 const ATTEMPTS: u32 = 2;
 /// The most records that a node lists for one page.
 const PAGE_ROWS: usize = 128;
@@ -53,11 +52,11 @@ type Findings = BTreeMap<RecordKey, KeyFinding>;
 #[derive(Debug)]
 pub(crate) struct VerifyOp {
     origin: Origin,
-    /// The page. Each round may shorten it.
+    /// The key range of the page. Each round may shorten it.
     keys: StoreRange,
     /// The nodes whose records are checked.
     nodes: Vec<NodeId>,
-    /// Nodes that are down or silent.
+    /// Nodes that are down or unresponsive.
     down: Vec<NodeId>,
     pages: Gather<ReadRange, RangePage>,
     round: u32,
@@ -82,7 +81,7 @@ impl VerifyOp {
             .into_iter()
             .map(|member| member.id);
         let (nodes, mut down): (Vec<_>, Vec<_>) = members.partition(|node| cx.cluster.is_up(*node));
-        // A node outside the ring that is down is not expected to answer.
+        // A node outside the ring that is down is not expected to respond.
         down.retain(|node| !cx.cluster.pending_members.contains_key(node));
         let mut op = Self {
             origin,
@@ -162,7 +161,7 @@ impl VerifyOp {
         findings.collect()
     }
 
-    /// True if the node's page would have a row for this key, if the node had the record.
+    /// True if the node's scan covered this key, so that a missing row means that it has no such record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
         let metadata = self
             .pages

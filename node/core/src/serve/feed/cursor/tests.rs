@@ -1,4 +1,4 @@
-//! Cursors that a client has forged, with a right checksum.
+//! Tests feed cursors that a client has forged with a valid checksum.
 
 use quorate_wire::{BucketChange, BucketOptions, FeedReply, Request, Response};
 
@@ -99,7 +99,7 @@ fn forged_cursor_field_returns_error_or_current_page() {
         (|it| it.logs[0].after = None, Err(Resync)),
         (|it| it.interest.bucket = BucketId(u64::MAX), Err(Resync)),
         (|it| it.retired_dirs_max = 0, Err(Resync)),
-        // A node cannot tell this from a configuration that it has not learnt yet.
+        // A node cannot distinguish a forged epoch from one that it has not adopted yet.
         (|it| it.epoch = RingEpoch::new(u64::MAX), Err(Unavailable)),
     ];
     let (mut fixture, cursor) = mid_snapshot_cursor();

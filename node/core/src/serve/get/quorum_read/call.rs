@@ -24,12 +24,12 @@ pub(super) struct ReadCall {
     pub(super) fetch: Fetch,
     /// True if the node is asked for its hints of the key, and not for its record.
     pub(super) is_fallback: bool,
-    /// When to ask another replica as well, if this node is still silent. `None` to never hedge.
+    /// When to send a hedged request if this node has not responded. `None` to never hedge.
     pub(super) hedge_at: Option<Instant>,
 }
 
 impl ReadCall {
-    /// True if the reply may not leave out large values.
+    /// True if the reply must include large values.
     pub(super) const fn wants_full_record(&self) -> bool {
         self.fetch.digest_threshold.is_none()
     }
@@ -64,7 +64,7 @@ impl Call for ReadCall {
     }
 }
 
-/// A node's answer to a read.
+/// A node's response to a read.
 #[derive(Debug)]
 pub(super) enum FetchResult {
     /// The node's copy. It is merged even if it does not count towards the quorum.
@@ -82,7 +82,7 @@ impl FetchResult {
     }
 }
 
-/// The record of a node that answered.
+/// The record that a node returned.
 #[derive(Debug)]
 pub(super) enum FetchedCopy {
     Absent,

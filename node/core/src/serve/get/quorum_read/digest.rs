@@ -36,7 +36,7 @@ impl ReadOp {
         self.full_records().next().is_some()
     }
 
-    /// Returns the record on which all answers agree. None if they differ, or if the local record
+    /// Returns the record on which all responses agree. None if they differ, or if the local record
     /// is suspect (may lack versions).
     pub(super) fn unanimous_record(&self) -> Option<Arc<StoredRecord>> {
         let first = self
@@ -63,7 +63,7 @@ impl ReadOp {
             .then(|| Arc::clone(first))
     }
 
-    /// Merges all answers. If a digest has versions whose values are missing, asks its replica for
+    /// Merges all responses. If a digest has versions whose values are missing, asks its replica for
     /// the full record and returns None.
     pub(super) fn merge_responses(
         &mut self,

@@ -22,8 +22,7 @@ use crate::{
 };
 
 impl ReadOp {
-    /// True if a node is out of reach, silent for too long, or has sent an answer that does not
-    /// count towards the quorum.
+    /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
     pub(super) fn is_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.calls.response(node) {
             Some(FetchResult::Copy { counts, .. }) => !counts,
@@ -33,14 +32,14 @@ impl ReadOp {
         }
     }
 
-    /// Returns how many answers of fallbacks may count: at most one for each replica that is away,
-    /// and only as many as the other replicas cannot supply.
+    /// Returns how many fallback responses may count: at most one for each unavailable replica, and only as
+    /// many as the other replicas cannot supply.
     fn usable_fallbacks(&self, cx: &Cx<'_>) -> usize {
         if !self.rules.sloppy {
             return 0;
         }
-        // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
-        // as away; its answer counts as a fallback's.
+        // A replica listed in `fallbacks` has responded, but its data is not trusted. Treat it as
+        // unavailable; its response counts as a fallback's.
         let is_replaceable = |node| self.fallbacks.contains(&node) || self.is_unavailable(cx, node);
         let replaceable = self
             .quorum
@@ -52,10 +51,9 @@ impl ReadOp {
         allowed.min(replaceable.count())
     }
 
-    /// If this node reaches no majority, counts a replica's untrusted answer as if a fallback had
-    /// sent it. A replica that restarts on the minority side of a network partition cannot register
-    /// its data directory until the partition heals, and reads there would fail otherwise. True if
-    /// the answer now counts.
+    /// If this node reaches no majority, counts a replica's untrusted response as a fallback's, and returns
+    /// true. Otherwise reads would fail on the minority side of a network partition after a restart, because
+    /// the replica cannot register its data directory until the partition heals.
     pub(super) fn try_count_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
             self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
@@ -102,7 +100,7 @@ impl ReadOp {
         Some(self.end(cx, Ok(&merged)))
     }
 
-    /// Returns how many more answers the read needs.
+    /// Returns how many more responses the read needs.
     pub(super) fn responses_still_needed(&self, cx: &Cx<'_>) -> usize {
         if self.is_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
@@ -123,8 +121,8 @@ impl ReadOp {
             .max(usize::from(self.is_inconclusive()))
     }
 
-    /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
-    /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
+    /// True if only fallbacks have responded, and the caller relies on a "not found" result. Fallbacks cannot
+    /// prove that a key is absent, so the read then succeeds only if one of them has a value.
     pub(super) fn cannot_prove_absence(&self) -> bool {
         self.rules.must_prove_absence && self.replica_response_count() == 0
     }
@@ -135,13 +133,13 @@ impl ReadOp {
         self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
 
-    /// Returns the fallbacks within reach, in the sites that this read asks.
+    /// Returns the reachable fallbacks in the sites that this read covers.
     pub(super) fn reachable_fallbacks(&self, cx: &Cx<'_>) -> Vec<NodeId> {
         cx.cluster
             .reachable_fallbacks(&self.record_key, self.quorum.owners())
     }
 
-    /// Returns the next fallback to ask, if its answer can help.
+    /// Returns the next fallback to contact, if another fallback response could count.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let needed = match self.usable_fallbacks(cx) {
             0 => 0,
@@ -156,7 +154,7 @@ impl ReadOp {
         fallbacks.find(|node| !self.calls.was_called(*node))
     }
 
-    /// Returns the error for a read that only fallbacks have answered, none of them with a value.
+    /// Returns the error for a read to which only fallbacks responded, none of them with a value.
     pub(super) fn inconclusive_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "no replica of key {} responded to {} (replicas: {}), so it is unknown whether the \

@@ -19,14 +19,14 @@ use crate::runtime::{
 };
 
 impl ReadOp {
-    /// Returns the pending nodes that have not been hedged, each with the instant at which it will be.
+    /// Returns each pending node whose request has not been hedged yet, with the time its hedge is due.
     fn hedge_deadlines(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         let requests = self.calls.pending_requests();
         let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge_at?)));
         hedges.filter(|(_, at)| self.hedged_until < Some(*at))
     }
 
-    /// Returns when the read must next check for silent nodes.
+    /// Returns when the read must next check for unresponsive nodes.
     fn next_wake(&self, now: Instant) -> Instant {
         let hedges = self.hedge_deadlines().map(|(_, at)| at);
         let overdue = Some(self.fallback_at).filter(|at| now < *at);
@@ -47,8 +47,8 @@ impl ReadOp {
                 }
                 self.resend_to_outdated(cx);
                 self.wake_at = self.next_wake(now);
-                // Check the quorum again: if a replica has now been silent for too long, a fallback
-                // node's answer counts in its place.
+                // Check the quorum again: if a replica has now been unresponsive for too long, a fallback
+                // node's response counts in its place.
                 return self.check_quorum(cx);
             }
             ReadPhase::Repairing { .. } => {
@@ -94,8 +94,8 @@ impl ReadOp {
         }
     }
 
-    /// Returns the fastest replica that has not been asked yet. None if the read recovers a damaged
-    /// record, because such a read asks all replicas at once.
+    /// Returns the fastest replica that has not been asked yet. None if the read recovers a corrupt
+    /// record, because such a read asks all replicas from the start.
     pub(super) fn next_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
@@ -117,8 +117,8 @@ impl ReadOp {
         next.is_some()
     }
 
-    /// Repeats the request to the nodes that have had time to adopt this node's GC epoch. A retry does not
-    /// ensure that: it prefers a node that has not been asked, whose answer may not complete the quorum.
+    /// Resends the request to the nodes that have had time to adopt this node's GC epoch. A normal retry is
+    /// not enough: it prefers a new node, whose response may not complete the quorum.
     fn resend_to_outdated(&mut self, cx: &mut Cx<'_>) {
         self.resend_at.retain(|node, at| {
             let is_due = *at <= cx.now.mono;
@@ -129,7 +129,7 @@ impl ReadOp {
         });
     }
 
-    /// Repeats the request to every silent node, since messages may have been lost.
+    /// Repeats the request to every unresponsive node, since messages may have been lost.
     pub(super) fn resend_to_unresponsive(&mut self, cx: &mut Cx<'_>) {
         let requests = self.calls.pending_requests();
         let unresponsive: Vec<_> = requests
@@ -148,9 +148,8 @@ impl ReadOp {
         self.retry_at = cx.now.mono + pause + cx.jitter(pause);
     }
 
-    /// Returns when to ask another replica as well (hedge) if `node` has not answered. The local
-    /// replica gets a fixed time limit: it mostly answers from memory, so a limit based on its latency
-    /// would cause useless timeouts.
+    /// Returns when to send a hedged request if `node` has not responded. The local replica gets a fixed
+    /// delay: it mostly responds from memory, so a delay based on its latency would cause needless hedges.
     pub(super) fn hedge_deadline(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
         if self.is_recovery() || !self.quorum.owners().contains(&node) {
             return None;
@@ -163,8 +162,7 @@ impl ReadOp {
         Some(cx.now.mono + delay)
     }
 
-    /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
-    /// due.
+    /// Records the latency of a response. It counts as fast if it arrived before its hedge was due.
     pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.sent_at);

@@ -68,12 +68,12 @@ fn same_versions_and_vector(a: &VersionSet, b: &VersionSet) -> bool {
 struct RepairPlan {
     /// The replicas that already have the merged record.
     holders: BTreeSet<NodeId>,
-    /// The replicas to which it must be sent.
+    /// The replicas that need the merged record.
     stale: Vec<NodeId>,
 }
 
 impl ReadOp {
-    /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
+    /// Repairs the replicas whose responses lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
         let RepairPlan {
@@ -85,8 +85,8 @@ impl ReadOp {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
         }
-        // Only a read that a majority of the owners has answered guarantees that later reads see its
-        // result. A read that needed fallback nodes does not, so it need not wait for its repairs.
+        // Only a read served by a majority of the owners guarantees that later reads see its result. A read
+        // that needed fallback nodes does not, so it need not wait for its repairs.
         let majority =
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
         let blocking = majority
@@ -127,7 +127,7 @@ impl ReadOp {
             };
             self.retry_at = cx.now.mono + rpc_timeout;
             self.wake_at = self.retry_at;
-            // The other ring of a ring change may need a replica that the read has not asked.
+            // During a ring change, the second ring's quorum may need a replica that was not read.
             if !is_enough {
                 self.fetch_from_next_replica(cx);
             }
@@ -182,15 +182,15 @@ impl ReadOp {
         cx.submit_for(caller, &self.record_key, job);
     }
 
-    /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
+    /// Returns the reachable replicas that are only in the second ring of a ring change, and serve no reads.
     fn other_ring_replicas(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         self.repair_quorum
             .voters()
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
     }
 
-    /// Returns the responses that can be repaired, which excludes those of fallbacks. A record that a feed
-    /// must not see again is treated as missing.
+    /// Returns the responses of repairable nodes, which excludes fallbacks. For a feed, a record that still
+    /// has an expired value removed from `merged` is treated as missing, so that it gets repaired.
     fn replica_responses(
         &self,
         merged: &VersionSet,
@@ -260,7 +260,7 @@ impl ReadOp {
         self.end(cx, Ok(&merged))
     }
 
-    /// Handles a refused repair by asking another replica, which may hold the result instead.
+    /// Handles a rejected repair by asking another replica, which may hold the result instead.
     pub(super) fn on_repair_rejected(
         &mut self,
         cx: &mut Cx<'_>,
@@ -284,7 +284,7 @@ impl ReadOp {
         next.is_some()
     }
 
-    /// Handles a replica's answer that arrives while the read waits for read repairs. If that replica
+    /// Handles a replica's response that arrives while the read waits for read repairs. If that replica
     /// lacks the read's result, it is repaired too.
     pub(super) fn on_copy_while_repairing(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
@@ -305,8 +305,8 @@ impl ReadOp {
         self.wait()
     }
 
-    /// Resends the repairs when no replica is left to ask. Messages may have been lost, and a
-    /// replica that refused may have room by now.
+    /// Resends the repairs once all replicas have been tried. Messages may have been lost, and a replica that
+    /// rejected a repair may now have capacity.
     pub(super) fn resend_repairs(&mut self, cx: &mut Cx<'_>) {
         self.resend_to_unresponsive(cx);
         let ReadPhase::Repairing { holders, .. } = &self.phase else {

@@ -1,8 +1,7 @@
 //! Determines which responses count towards a read quorum, and merges them.
 //!
-//! A corrupt record does not count. Neither does a response that predates the latest tombstone
-//! collection in the key's slot (its section of the token space), because that response could resurrect
-//! a deleted value.
+//! A corrupt record does not count. Neither does a response that predates the latest tombstone GC in the
+//! key's slot (its part of the token space), because that response could resurrect a deleted value.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +21,7 @@ use crate::{
     storage::format::{self, Record},
 };
 
-/// The time that a replica gets to learn of a tombstone collection before it is asked again.
+/// The time that a replica gets to adopt the current GC epoch before the request is resent.
 const STALE_GC_EPOCH_DELAY: Duration = Duration::from_millis(5);
 
 impl ReadOp {
@@ -53,8 +52,7 @@ impl ReadOp {
         let request = self.calls.pending_request(from);
         let full = request.is_some_and(|request| request.call.wants_full_record());
         if digest && full {
-            // This digest answers an earlier request. The node has since been asked for its full
-            // record.
+            // This digest is the response to an earlier request. The full record has since been requested.
             return self.wait();
         }
         self.record_latency(cx, from);
@@ -97,7 +95,7 @@ impl ReadOp {
     }
 
     /// Schedules the next request after `STALE_GC_EPOCH_DELAY`, by when the outdated replica should have
-    /// learnt of the tombstone collection.
+    /// adopted the current GC epoch.
     fn schedule_early_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> Flow {
         let at = cx.now.mono + STALE_GC_EPOCH_DELAY;
         self.resend_at.insert(outdated, at);
@@ -106,8 +104,8 @@ impl ReadOp {
         self.wait()
     }
 
-    /// True if another replica's suspect record (which may lack versions) counts as an answer when this
-    /// node recovers its own damaged record. That is safe because all replicas are asked: a lost
+    /// True if another replica's suspect record (which may lack versions) counts as a response when this
+    /// node recovers its own corrupt record. That is safe because all replicas are asked: a lost
     /// version is on one of them, or nowhere. It is not safe during a ring change, since future owners
     /// are not asked. An unreadable record never counts, since it may become readable later.
     fn counts_for_recovery(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
@@ -116,7 +114,7 @@ impl ReadOp {
             && cx.cluster.second_ring_owners(&self.record_key).is_empty()
     }
 
-    /// Handles a fallback's answer, which holds its hints for the key.
+    /// Handles a fallback's response, which holds its hints for the key.
     fn on_fallback_response(
         &mut self,
         cx: &mut Cx<'_>,
@@ -143,7 +141,7 @@ impl ReadOp {
         self.record_copy(cx, from, FetchedCopy::Full(stored), response.complete)
     }
 
-    /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.
+    /// Returns the decoded record of an earlier response with exactly these bytes, to avoid decoding twice.
     fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<StoredRecord>> {
         self.full_records()
             .find(|stored| stored.has_bytes(bytes))

@@ -1,4 +1,4 @@
-//! How a write gets to a replica of its key.
+//! Tests the forwarding of writes to a replica of their key.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -75,7 +75,7 @@ fn reject(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
     );
 }
 
-/// Answers a forwarded write with `Stale`: the receiver has another ring, and has not executed it.
+/// Responds to a forwarded write with `StaleEpoch`: the receiver has another ring, and did not execute it.
 fn reject_as_stale(fixture: &mut Fixture, forwarded: &SentForward) {
     let message = RingMessage::StaleEpoch(fixture.config().to_bytes().into());
     let id = forwarded.id;
@@ -87,7 +87,7 @@ fn rejected_forward_tries_next_replica_without_retry_flag() {
     let (mut fixture, put, first) = start_forwarded_put();
     reject(&mut fixture, &first, ErrorCode::Overloaded);
     let next = take_forwards(&mut fixture).remove(0);
-    assert_ne!(next.to, first.to, "another replica is asked at once");
+    assert_ne!(next.to, first.to, "another replica is tried immediately");
     assert!(!next.write.retry);
     respond(
         &mut fixture,
@@ -183,7 +183,7 @@ fn forward_rejected_by_all_replicas_is_not_applied() {
     assert_eq!(fixture.error_code(put), "overloaded");
     assert!(
         take_forwards(&mut fixture).is_empty(),
-        "replicas that answer need no fallback"
+        "replicas that respond need no fallback"
     );
 }
 
@@ -332,7 +332,7 @@ fn duplicate_rejection_does_not_affect_later_attempt() {
     reject_as_stale(&mut fixture, &first);
     fixture.advance_ms(10);
     let second = take_forwards(&mut fixture).remove(0);
-    // Deliver a duplicate of the first attempt's refusal. It must not count for the second attempt.
+    // Deliver a duplicate of the first attempt's rejection. It must not count for the second attempt.
     reject_as_stale(&mut fixture, &first);
     fixture.advance_ms(10);
     assert!(take_forwards(&mut fixture).is_empty());
@@ -340,7 +340,7 @@ fn duplicate_rejection_does_not_affect_later_attempt() {
     assert_eq!(fixture.error_code(put), "conflict");
 }
 
-/// A coordinator may apply a write, restart before it answers, and then refuse the next attempt.
+/// A coordinator may apply a write, restart before it responds, and then reject the next attempt.
 #[test]
 fn later_rejections_leave_outstanding_attempt_unknown() {
     let mut fixture = with_strong(1);
@@ -381,7 +381,7 @@ fn forward_dedup_size_is_bounded() {
     assert_eq!(forward_dedup.order.len(), DEDUP_ENTRIES_MAX);
 }
 
-/// The coordinator's time may then be minutes ahead, and it would take the write for a late retry.
+/// While clocks disagree, the coordinator may be minutes ahead, and would mistake the write for a late retry.
 #[test]
 fn forward_omits_issue_time_while_clocks_disagree() {
     let mut fixture = Fixture::new(4);

@@ -1,4 +1,4 @@
-//! Which writes read their key first, and from how many replicas.
+//! Tests which writes read their key first, and from how many replicas.
 
 use std::sync::Arc;
 

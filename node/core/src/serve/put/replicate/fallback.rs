@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl Replication {
-    /// Asks a free node, from the zone with the fewest copies, to store a hint for the replica `owner`.
+    /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
     fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         let copies = self.expected_copies(cx);
@@ -47,14 +47,14 @@ impl Replication {
         self.fallbacks.insert(holder, owner);
     }
 
-    /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
+    /// Assigns a fallback to an owner that is down or unresponsive, unless it already has one.
     pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.send_to_next_fallback(cx, owner);
         }
     }
 
-    /// Asks fallbacks in place of nodes that have been silent for too long.
+    /// Assigns fallbacks in place of the nodes that have timed out.
     pub(crate) fn replace_unresponsive_nodes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut unresponsive = Vec::new();
@@ -77,7 +77,7 @@ impl Replication {
         self.reuse_fallback(cx);
     }
 
-    /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
+    /// Asks the next fallback after `holder` has rejected the hint, if the hint is still needed.
     pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.pending.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
@@ -87,8 +87,7 @@ impl Replication {
         }
     }
 
-    /// If no fallback node is left for a silent owner, reuses one whose own owner has stored the write
-    /// after all.
+    /// If an unresponsive owner has no fallback, reuses one whose original owner has since acknowledged.
     fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
@@ -142,10 +141,10 @@ impl Replication {
             return false;
         }
         let awaited = self.pending.iter().filter(|(node, copy)| {
-            // A node that has refused the copy matters only until its fallback is asked.
+            // Wait for a node that rejected the write only until a fallback replaces it.
             cx.cluster.reaches(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
         });
-        // The coordinator's own disk may be the slow one.
+        // Include this node, whose own disk write may still be pending.
         let awaited = awaited.map(|(node, _)| *node).chain([cx.cluster.me]);
         if !can_add_zone(cx.cluster, &self.acks, self.quorum.votes_needed(), awaited) {
             return false;

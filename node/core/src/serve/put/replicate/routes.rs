@@ -72,7 +72,7 @@ impl Routes {
         let mut remote: LiteMap<&str, Nodes> = LiteMap::new();
         for &node in replicas {
             if cluster.is_in_remote_site(node) {
-                // A relayed message does not show whose responses the write waits for.
+                // Add the call to the request's timeline explicitly, since the relay message hides it.
                 if quorum.has_voter(node) {
                     let handle = OpHandle::of(self.rpc);
                     cx.out.activity.on_call(handle, node, CallKind::Write);
@@ -112,7 +112,7 @@ impl Routes {
         cx.out.send(replica, TrafficClass::Data, message);
     }
 
-    /// Asks `fallback` to keep the record for `owner`.
+    /// Sends the record to `fallback`, to be stored as a hint for `owner`.
     pub(super) fn send_hint(&self, cx: &mut Cx<'_>, fallback: NodeId, owner: NodeId) {
         let body = HintMessage::Store {
             epoch: cx.cluster.ring.epoch(),
@@ -125,8 +125,8 @@ impl Routes {
         cx.out.send(fallback, TrafficClass::Data, message);
     }
 
-    /// Returns the free fallback for `owner` whose zone has the fewest of the `copies`. Among equals, that is
-    /// the first in the preference list.
+    /// Returns the unused fallback for `owner` whose zone has the fewest of the `copies`. Ties are broken by
+    /// the preference list.
     pub(super) fn best_fallback(
         &self,
         cluster: &Cluster,

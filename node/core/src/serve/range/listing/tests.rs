@@ -1,4 +1,4 @@
-//! How the keys of a bucket are listed.
+//! Tests listing the keys of a bucket.
 
 use quorate_ring::{NodeUuid, Voter};
 use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request, Response};
@@ -104,7 +104,7 @@ fn small_cluster_listing_takes_one_round_and_ignores_non_owners() {
     let mut fixture = Fixture::new(5);
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
-    assert_eq!(sent.len(), 4, "and this node");
+    assert_eq!(sent.len(), 4, "not counting this node");
     let key = fixture.key_with(|_, owners| !owners.contains(&sent[0].to));
     let record_key = fixture.record_key(&key);
     let items = vec![row(&record_key, fixture.record(&key, ""))];
@@ -131,7 +131,7 @@ fn listing_ignores_late_response_for_previous_range() {
     }
     assert!(
         fixture.take_range_reads().is_empty(),
-        "nobody has answered for it"
+        "the next range has no responses yet"
     );
 }
 
@@ -141,7 +141,7 @@ fn listing_returns_partial_page_before_deadline() {
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
     fixture.advance_ms(4_000);
-    // The answers for the first partitions arrive late, so the node leaves the others to the next page.
+    // The responses for the first partitions arrive late, so the node leaves the others to the next page.
     for sent in sent {
         fixture.send_page(&sent, Ok(last_page(Vec::new())));
     }
@@ -253,7 +253,7 @@ fn list_values(fixture: &mut Fixture, last_token: Option<u64>) -> u64 {
     }))
 }
 
-/// Returns three nodes, of which this one has these keys.
+/// Returns a three-node fixture in which the node under test stores these keys.
 fn with_keys(keys: &[&'static str]) -> Fixture {
     let mut fixture = Fixture::new(3);
     for key in keys {
@@ -268,10 +268,10 @@ fn listing_returns_values_only_where_replicas_agree() {
     let mut fixture = with_keys(&["a", "b", "c", "d"]);
     let request = list_values(&mut fixture, None);
     let sent = fixture.take_range_reads();
-    assert_eq!(sent.len(), 1, "and this node");
+    assert_eq!(sent.len(), 1, "not counting this node");
     let mut theirs = fixture.own_page(&sent[0].request).unwrap();
     assert!(theirs.rows.iter().all(|row| row.record.is_empty()));
-    // The peer has the same, another, a damaged, and no copy.
+    // The peer's four copies are identical, different, corrupt and missing, in that order.
     theirs.rows[1].digest = Some(1);
     theirs.rows[2].digest = None;
     theirs.rows[2].is_suspect = true;
@@ -286,7 +286,7 @@ fn listing_returns_values_only_where_replicas_agree() {
         digests,
         [Some(listing_digest(siblings)), Some(0), None, Some(0)]
     );
-    // An owner says that its own copy is damaged.
+    // An owner flags its own corrupt copy as suspect.
     fixture.store_raw("e", "damaged".into());
     let rows = fixture.own_page(&sent[0].request).unwrap().rows;
     assert_eq!(rows.iter().filter(|row| row.is_suspect).count(), 1);

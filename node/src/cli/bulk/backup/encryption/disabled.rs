@@ -1,4 +1,4 @@
-//! Rejects keys and encrypted backups, in a build without the feature `encryption`.
+//! Rejects encryption keys and encrypted backups, in a build without the feature `encryption`.
 
 use std::{io, path::PathBuf};
 
@@ -7,7 +7,7 @@ use quorate_server::config::build_info::missing_feature;
 use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
 
-/// An empty set of keys, which is the only one that this build can load.
+/// An always empty set of encryption keys, because this build does not support encryption.
 #[derive(Debug, Default)]
 pub(crate) struct BackupKeys;
 

@@ -14,7 +14,7 @@ use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
 
 const RECIPIENTS_MAX: usize = 32;
-/// Limits of a file's header, for which `age` needs quadratic time. A post-quantum recipient takes 1.6 kB.
+/// Limits on a file's header, because `age` parses it in quadratic time. A post-quantum recipient is 1.6 kB.
 const HEADER_BYTES_MAX: usize = RECIPIENTS_MAX * (2 << 10);
 const HEADER_LINES_MAX: usize = RECIPIENTS_MAX * 8;
 
@@ -26,7 +26,7 @@ pub(crate) struct BackupKeys {
 }
 
 impl BackupKeys {
-    /// Reads and checks all keys. No error repeats a key, because it may be a private one.
+    /// Reads and validates all keys. Error messages never include a key, because it may be private.
     pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         let mut keys = Self::default();
         for key in &to.recipient {
@@ -49,7 +49,7 @@ impl BackupKeys {
             )));
         }
         if keys.encrypts() {
-            // `age` does not mix post-quantum recipients with others.
+            // Fail early with a trial encryption: `age` cannot mix post-quantum and other recipients.
             keys.encrypt(&[])
                 .map_err(|error| Failure::usage(error.to_string()))?;
         }
@@ -119,7 +119,7 @@ impl BackupKeys {
         writer.finish()
     }
 
-    /// Decrypts the file at the path `at`, which errors name.
+    /// Decrypts the content of a file. `at` is its path, for error messages.
     pub(crate) fn decrypt(&self, at: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
         if !self.decrypts() {
             return Err(Failure::usage(format!(
@@ -133,12 +133,12 @@ impl BackupKeys {
                      key of one of the backup's recipients"
                 ))
             } else {
-                Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
+                Failure::new(ErrorCode::Internal, format!("{at} is corrupt: {error}"))
             }
         })
     }
 
-    /// Returns the content up to the first damaged chunk. Callers notice a missing end by their checksums.
+    /// Returns the plaintext up to the first corrupt chunk. Callers detect the truncation by checksum.
     fn decrypt_chunks(&self, bytes: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let header =
             bytes[..bytes.len().min(HEADER_BYTES_MAX)].split_inclusive(|byte| *byte == b'\n');

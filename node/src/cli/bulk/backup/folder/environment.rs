@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 
-/// Returns the variables that belong to a provider. Each provider ignores the prefixes of the others.
+/// Returns the variables with a cloud provider's prefix. Each provider ignores the other providers' prefixes.
 pub(super) fn provider_settings(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (String, String)> {

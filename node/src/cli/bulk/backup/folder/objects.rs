@@ -147,7 +147,7 @@ impl Objects {
         request: impl Future<Output = object_store::Result<T>> + Send,
     ) -> object_store::Result<T> {
         thread::scope(|scope| {
-            let runtime = self.runtime.as_ref().expect("it is there until the end");
+            let runtime = self.runtime.as_ref().expect("only `drop` takes the runtime");
             let request = scope.spawn(|| runtime.block_on(request));
             request.join().expect("a request does not panic")
         })

@@ -12,7 +12,7 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// Counts how many keys of a bucket ended with each result of the restore.
+/// The number of keys with each outcome in one bucket's restore.
 #[derive(Debug, Default)]
 pub(super) struct RestoreCounts {
     pub(super) added: u64,
@@ -23,7 +23,7 @@ pub(super) struct RestoreCounts {
     pub(super) failure_count: usize,
     /// The first [`LISTED_KEYS_MAX`] failures.
     pub(super) failed: Vec<(Name, Failure)>,
-    /// The selected keys, or the prefix, that the backup lacks.
+    /// The `--key` or `--prefix` arguments that matched nothing in the backup.
     pub(super) missing: Vec<Name>,
 }
 

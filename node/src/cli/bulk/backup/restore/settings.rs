@@ -10,21 +10,21 @@ use quorate_wire::{BucketInfo, BucketOptions, Mode, VersionBound};
 
 use crate::cli::failure::Failure;
 
-/// For how many epochs after its backup a restore allows. Each may have raised versions by 2^32.
+/// The assumed maximum of configuration epochs after a backup. Each may raise strong versions by 2^32.
 const EPOCH_MARGIN: u64 = 256;
 
-/// The replicas that a restored bucket gets in this cluster.
+/// The replication settings of a bucket that the restore creates.
 pub(super) struct Replication {
-    /// The name of its placement, if it gets one.
+    /// The name of the bucket's placement (its replica counts per site), if any.
     pub(super) placement: Option<String>,
-    /// The n that follows: the replicas among which its quorums count.
+    /// The effective replication factor, to which the quorums are scaled.
     n: u8,
-    /// What it gets and why, if this cluster cannot give it what the backup has.
+    /// Describes the substitute settings and the reason, if this cluster cannot use those of the backup.
     pub(super) substitute_note: Option<String>,
 }
 
 impl Replication {
-    /// Chooses the backup's n or placement if the ring allows that, and else those of the default bucket.
+    /// Uses the backup's replication factor or placement if the ring allows it, and the defaults otherwise.
     pub(super) fn choose(backup: &BucketInfo, ring: &Ring, existing: &[BucketInfo]) -> Self {
         let default = existing.iter().find(|bucket| bucket.name == DEFAULT_BUCKET);
         let default = default.and_then(BucketInfo::named_placement);
@@ -73,7 +73,7 @@ impl Replication {
         }
     }
 
-    /// Returns the options that create the bucket. Its quorums are scaled as in a change of n.
+    /// Returns the options for creating the bucket, with quorums scaled to the new replication factor.
     pub(super) fn options(&self, backup: &BucketInfo) -> BucketOptions {
         let mut scaled = backup.clone();
         QuorumSettings::of(backup)
@@ -105,12 +105,12 @@ pub(super) async fn create(
         })
 }
 
-/// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
-/// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
+/// Returns a number above every strong version that the original cluster has issued, even after the backup.
+/// Versions serve as fencing tokens, so they must never decrease. `here` is the destination cluster's bound.
 pub(super) fn version_floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
     let micros = now_ms.saturating_mul(1_000);
     let lead = match backup.version_bound {
-        // The cluster knows its own epochs. A margin would add up with each restore.
+        // In the same cluster the current bound is exact, and a margin would accumulate with each restore.
         Some(then) if then.incarnation == here.incarnation => {
             return micros.saturating_add(here.lead);
         }

@@ -1,4 +1,4 @@
-//! Writes the records of one bucket's restore: first in pages, and those that remain one by one.
+//! Writes the records of one bucket's restore: in write batches where possible, and otherwise individually.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use crate::cli::{
     failure::Failure,
 };
 
-/// The most bytes of keys and values that are being written one by one.
+/// The maximum total size of the records in flight as individual writes.
 const SINGLE_BYTES_MAX: u64 = 64 << 20;
 
-/// The records that have been read, and have no result yet.
+/// The records that have been read from the backup, but whose writes have not finished.
 pub(super) struct RestoreWrites<'a> {
     writer: Arc<RecordWriter>,
     checkpoint: &'a Arc<Checkpoint>,
@@ -30,7 +30,7 @@ pub(super) struct RestoreWrites<'a> {
     chunk_bytes: usize,
     /// The number of records read, including those that are not selected.
     scanned: usize,
-    /// The task that sends the pages of the previous chunk.
+    /// The task that sends the write batches of the previous chunk of records.
     batch_task: JoinSet<Vec<(BulkRecord, BatchResult)>>,
     single_writes: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
     single_bytes: u64,
@@ -55,7 +55,7 @@ impl<'a> RestoreWrites<'a> {
         }
     }
 
-    /// Adds a record. Waits for earlier ones, and counts them, if too many are in progress.
+    /// Queues a record. If the buffer is full, waits for earlier writes and counts their results.
     pub(super) async fn push(
         &mut self,
         record: BulkRecord,
@@ -69,14 +69,14 @@ impl<'a> RestoreWrites<'a> {
             let has_huge_record = self.chunk_bytes > 2 * CHUNK_BYTES;
             self.begin_chunk();
             if has_huge_record {
-                // Reading ahead might take as much memory again.
+                // Finish the huge record before reading ahead, which could double the memory use.
                 self.end_chunk(counts, totals).await?;
             }
         }
         Ok(())
     }
 
-    /// Lets the writes advance. Must be called for each record of the backup, whether or not it is selected.
+    /// Lets pending writes make progress. Call it for every record of the backup, selected or not.
     pub(super) async fn on_record_scanned(
         &mut self,
         counts: &mut RestoreCounts,
@@ -84,9 +84,9 @@ impl<'a> RestoreWrites<'a> {
     ) -> Result<(), Failure> {
         self.scanned += 1;
         if self.scanned.is_multiple_of(BATCH_WRITES_MAX) {
-            // The backup is read on the thread that also runs the requests.
+            // Yield, because reading the backup blocks the thread that also runs the requests.
             yield_now().await;
-            // Keys remember operation ids only for a while, so retries cannot wait for a full chunk.
+            // Start retries without waiting for a full chunk: replicas deduplicate only for a limited time.
             let ended = self.batch_task.try_join_next();
             self.collect_batches(ended, counts, totals).await?;
         }
@@ -135,7 +135,7 @@ impl<'a> RestoreWrites<'a> {
         });
     }
 
-    /// Waits for the pages of the previous chunk, and collects them.
+    /// Waits for the write batches of the previous chunk, and processes their results.
     async fn end_chunk(
         &mut self,
         counts: &mut RestoreCounts,
@@ -145,7 +145,7 @@ impl<'a> RestoreWrites<'a> {
         self.collect_batches(ended, counts, totals).await
     }
 
-    /// Counts the records that a chunk's pages have written, and starts a task for each of the others.
+    /// Counts the records that a chunk's batches wrote, and starts an individual write for each other record.
     async fn collect_batches(
         &mut self,
         ended: Option<Result<Vec<(BulkRecord, BatchResult)>, JoinError>>,

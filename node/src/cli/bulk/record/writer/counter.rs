@@ -1,4 +1,4 @@
-//! Imports a counter. No ordinary write replaces increments, so that takes a delete and an increment.
+//! Sets a counter to an imported value. Counters cannot be overwritten, so this deletes and then increments.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -33,8 +33,7 @@ impl CounterExpiry {
 }
 
 impl RecordWriter {
-    /// Gives the counter with the key of `record` a decimal `value`. Increments that come while the
-    /// counter is replaced are added to that value.
+    /// Sets the counter at `record.key` to the decimal `value`. Concurrent increments are added to it.
     pub(crate) async fn set_counter(
         &self,
         record: &BulkRecord,
@@ -52,7 +51,7 @@ impl RecordWriter {
         let mut result = RecordResult::Added;
         loop {
             let got = self.read(record, backoff).await?;
-            // Once a delete was sent, the old value may be gone, so the new one must follow.
+            // Skip an equal counter only before any delete was sent, as that delete may still take effect.
             if result == RecordResult::Added && !got.siblings.is_empty() {
                 if self.counter_matches(&got, sum, expiry) {
                     return Ok(RecordResult::Identical);
@@ -82,7 +81,7 @@ impl RecordWriter {
         }
     }
 
-    /// True if the counter has this sum and expiry. A ttl of the bucket must begin anew.
+    /// True if the counter already has this value and expiry. False if the bucket's TTL must be renewed.
     fn counter_matches(&self, got: &GetReply, sum: i64, expiry: CounterExpiry) -> bool {
         let expires_at_ms = match expiry {
             CounterExpiry::BucketTtl if self.bucket.ttl_ms != 0 => return false,
@@ -94,8 +93,8 @@ impl RecordWriter {
         versions.any(|live| live.value == value && live.expires_at_ms == expires_at_ms)
     }
 
-    /// Deletes the increments in `got`. Returns false if the counter must be read again: a fold outdates
-    /// its context, so a retry with that one may never succeed.
+    /// Deletes the increments in `got`. Returns false if the caller must read the counter again: counter
+    /// compaction invalidates the context, so retrying the same delete might never succeed.
     async fn clear_counter(
         &self,
         record: &BulkRecord,

@@ -1,4 +1,4 @@
-//! Tests that every known sum is right, in any order of writes, refusals, background steps and crashes.
+//! Tests that section hashes stay correct in any order of writes, rejections, background steps and crashes.
 
 use std::collections::VecDeque;
 
@@ -137,7 +137,7 @@ impl SectionsModel {
         }
     }
 
-    /// Checks the known sums against the records, and returns their number.
+    /// Checks the known section hashes against the records, and returns their number.
     fn check_hashes(&mut self) -> usize {
         let mut known = 0;
         for start in (0..ITEMS).map(item) {
@@ -159,7 +159,7 @@ impl SectionsModel {
         known
     }
 
-    /// Like `check_hashes`, for the sums that a restart would load.
+    /// Like `check_hashes`, for the hashes that a restart would read from disk.
     fn check_stored(&self) -> usize {
         let mut next = Self::start(self.records.clone(), self.rows.clone());
         while next.sections.restore_from.is_some() {

@@ -14,7 +14,7 @@ pub(super) const BATCH_LEAVES: usize = 4_096;
 /// The state of the leaf hashes on disk.
 #[derive(Debug)]
 pub(super) struct PersistedHashes {
-    /// The store key of the next page of leaf hashes to load. `None` once all hashes are loaded.
+    /// The store key of the next page of leaf hashes to read. `None` once all have been read.
     pub(super) restore_from: Option<Bytes>,
     /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
     /// declares the hashes valid. `None` without a seal.
@@ -23,17 +23,17 @@ pub(super) struct PersistedHashes {
     pub(super) unsealed_buckets: BTreeSet<BucketId>,
     /// True once this process has renewed the marker that declares the stored hashes valid.
     pub(super) is_seal_renewed: bool,
-    /// True while the disk may have a seal that no longer holds. Every batch then deletes it.
+    /// True while the disk may hold an outdated seal (validity marker). Every batch then deletes the seal.
     pub(super) is_seal_invalid: bool,
     /// True if some stored hashes could not be read. They may be wrong, so this process writes no seal.
     pub(super) has_unreadable: bool,
-    /// The first and last token of each gap that the store has reported while the hashes were loading.
+    /// The first and last token of each range that the store lost while the hashes were being restored.
     pub(super) lost_ranges: Vec<(u64, u64)>,
     /// Leaves whose hashes on disk are unknown, or differ from those in memory.
     pub(super) outdated: LeafSet,
     /// The batch of leaf hashes that is being written.
     pub(super) pending_save: Option<PendingSave>,
-    /// While a batch of records is staged: how each changes the sum of the current leaf, if that is certain.
+    /// While a batch is staged: each record's change to the current leaf's hash, or `None` if uncertain.
     pub(super) staged_deltas: SmallVec<[Option<(Placement, u64)>; 4]>,
 }
 
@@ -63,7 +63,7 @@ impl Default for PersistedHashes {
 }
 
 impl PersistedHashes {
-    /// Stops trusting the seal, and has it deleted.
+    /// Stops trusting the stored hashes, and schedules the deletion of their seal.
     pub(super) fn invalidate_seal(&mut self) {
         self.is_seal_invalid = true;
         self.sealed_buckets = None;

@@ -1,20 +1,20 @@
-//! Persists the Merkle leaf hashes (sums), so that a restart does not have to read every record.
+//! Persists the Merkle leaf hashes, so that a restart does not have to read every record.
 //!
-//! The invariant is that after every batch, each stored sum is either correct or marked *unknown*. A
-//! record write normally includes its leaf's new sum in the same batch. It stores *unknown* instead if
-//! the sum is already uncertain, or if another write to the leaf is in flight and could still be
-//! rejected. The real sum is saved soon after those writes finish. If the process crashes first, the
+//! The invariant is that after every batch, each stored hash is either correct or marked *unknown*. A
+//! record write normally includes its leaf's new hash in the same batch. It stores *unknown* instead if
+//! the hash is already uncertain, or if another write to the leaf is in flight and could still be
+//! rejected. The real hash is saved soon after those writes finish. If the process crashes first, the
 //! next one rescans the unknown leaves.
 //!
 //! A stored marker, the *seal*, certifies that the invariant holds. Each process renews the seal, and
 //! trusts only one written by itself or its immediate predecessor. Without a valid seal, for example
 //! after records were quarantined, a restart scans all records.
 //!
-//! Leaves whose sums in memory differ from those on disk are tracked as *outdated*. This is true during
-//! the initial scan too, so the scan saves only the sums that it changes.
+//! Leaves whose hashes in memory differ from those on disk are tracked as *outdated*. This is true during
+//! the initial scan too, so the scan saves only the hashes that it changes.
 //!
 //! Changing the tree depth renumbers the leaves, which invalidates the seal and restarts the initial
-//! scan. That scan overwrites the old sums, and sums beyond the new last leaf are deleted.
+//! scan. That scan overwrites the old hashes, and hashes beyond the new last leaf are deleted.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ use crate::{
 };
 
 const PAGE_BYTES: usize = 256 << 10;
-/// Interval for storing the sums that could not be written in the same batch as their record.
+/// Interval for storing the hashes that could not be written in the same batch as their record.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DerivedTable for MerkleForest {
@@ -54,14 +54,14 @@ impl DerivedTable for MerkleForest {
         let buckets = self.placements.len();
         self.on_catalogue_changed(&cx.cluster.catalogue);
         if self.placements.len() < buckets {
-            // These writes will change the sum of the old placement on disk, and of the new one in memory.
+            // In-flight writes update the old placement's hash on disk, but the new placement's in memory.
             for token in cx.replica.tokens_being_written() {
                 self.persisted.outdated.insert(self.depth.leaf_of(token));
             }
         }
     }
 
-    /// Stores the new sum of the record's leaf, or marks the leaf as unknown: once for each batch.
+    /// Adds the leaf's new hash to the batch, or marks the hash as unknown. Writes one row per leaf.
     fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         if self.persisted.is_seal_invalid {
             batch.push(merkle_format::invalidate_trees());
@@ -122,13 +122,13 @@ impl DerivedTable for MerkleForest {
     fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         match loss {
             // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
-            // lost block had sums, the store itself has deleted the seal.
+            // lost block had hashes, the store itself has deleted the seal.
             RecordLoss::Gap(_) => None,
             RecordLoss::Quarantine => Some(merkle_format::invalidate_trees()),
         }
     }
 
-    /// Loads the stored sums, and from then on saves the outdated ones.
+    /// Restores the stored hashes at startup, and afterwards saves the outdated ones.
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
@@ -150,9 +150,9 @@ impl DerivedTable for MerkleForest {
             },
             Trigger::Scanned { page, more } => {
                 self.restore_hash_page(page, more, &cx.cluster.catalogue);
-                // A bucket may have been dropped since the page with the seal.
+                // A bucket may have been dropped since the first page, which lists the buckets, was read.
                 self.on_catalogue_changed(&cx.cluster.catalogue);
-                // Loading gets half of the time however busy the node is: until it ends, no peer can compare.
+                // Restoring gets half of the time even on a busy node, because comparisons wait for it.
                 MaintenanceStep::Wait(busy)
             }
             Trigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
@@ -178,7 +178,7 @@ impl MerkleForest {
         if self.depth == depth {
             return;
         }
-        // These writes will change their old leaves on disk, and their new ones in memory.
+        // In-flight writes update their old leaves on disk, but their new leaves in memory.
         for token in replica.tokens_being_written() {
             self.persisted.outdated.insert(self.depth.leaf_of(token));
             self.persisted.outdated.insert(depth.leaf_of(token));
@@ -193,8 +193,8 @@ impl MerkleForest {
         self.scan = None;
     }
 
-    /// Marks the leaves with these tokens to be scanned again. Most leaves of a deep tree have no records,
-    /// and so have lost none.
+    /// Schedules a rescan of the non-empty leaves in this token range. Most leaves of a deep tree are empty,
+    /// and so cannot have lost records.
     fn rescan_lost(&mut self, first: u64, last: u64) {
         let span = LeafRange {
             first: self.depth.leaf_of(first),
@@ -210,7 +210,7 @@ impl MerkleForest {
         }
     }
 
-    /// Takes a batch of the leaves that only an earlier, deeper tree has had. They must be deleted on disk.
+    /// Takes a batch of leaves left over from an earlier, deeper tree. They must be deleted on disk.
     fn take_surplus_leaves(&mut self) -> Vec<u32> {
         let surplus = LeafRange {
             first: self.depth.leaves(),
@@ -238,12 +238,12 @@ impl MerkleForest {
         leaves
     }
 
-    /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
+    /// Returns true until the stored leaf hashes have been read. Writes continue meanwhile.
     pub(super) const fn is_restoring(&self) -> bool {
         self.persisted.restore_from.is_some()
     }
 
-    /// Loads a page of stored leaf hashes into the tries.
+    /// Inserts a page of stored leaf hashes into the tries.
     pub(crate) fn restore_hash_page(
         &mut self,
         items: ScanResult<'_>,
@@ -257,7 +257,7 @@ impl MerkleForest {
                         let id = BucketId(id);
                         stays_in_trie(catalogue, id, placement).then_some((id, placement))
                     });
-                    // A bucket with another placement voids the seal: its records are in the wrong sums.
+                    // A changed placement invalidates the seal: the bucket's records are in the wrong trie.
                     self.persisted.sealed_buckets = replicas.collect();
                     self.persisted.is_seal_invalid = self.persisted.sealed_buckets.is_none();
                 }
@@ -310,7 +310,7 @@ impl MerkleForest {
         }
     }
 
-    /// Returns the first process that might rely on the stored seal: this one, unless it has voided the seal.
+    /// Returns the first process that might trust the stored seal: this one or, if it is invalid, the next.
     pub(crate) fn next_process_to_trust_seal(&self) -> (NodeUuid, u64) {
         let (uuid, boot) = self.process_id;
         (uuid, boot + u64::from(self.persisted.is_seal_invalid))
@@ -335,7 +335,7 @@ impl MerkleForest {
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
         let leaf = self.depth.leaf_of(write.key.token);
-        // The leaf's new hash is certain only if this batch has all its records in flight. Earlier
+        // The leaf's new hash is certain only if no other batch is writing to the leaf. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)
@@ -364,7 +364,7 @@ impl MerkleForest {
     fn save_outdated_hashes(&mut self, replica: &Replica) -> Vec<Write> {
         assert!(
             self.persisted.pending_save.is_none(),
-            "one batch of sums is written at a time"
+            "one batch of hashes is written at a time"
         );
         if self.persisted.is_seal_invalid {
             self.persisted.pending_save = Some(PendingSave {

@@ -1,4 +1,4 @@
-//! Tests the Merkle tree's scans during concurrent writes, and with damage that prevents listing keys.
+//! Tests the Merkle tree's scans during concurrent writes, and with corruption that prevents listing keys.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ impl FakeDisk {
             }
             if self.unreadable.as_ref() == Some(key) {
                 if items.is_empty() {
-                    let reason = "damaged".to_owned();
+                    let reason = "corrupt".to_owned();
                     return Err(Unreadable { reason });
                 }
                 return Ok((items, true));
@@ -266,7 +266,7 @@ fn writes_during_scan_are_hashed_once() {
                 });
                 assert!(
                     !built || progress.corrected_leaves == 0,
-                    "all of it is right"
+                    "no leaf hash needs correction"
                 );
                 next = progress.next;
             }
@@ -337,7 +337,7 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
     assert_eq!(
         (doubts.first_at_or_after(0), doubts.len()),
         (Some(leaf), 1),
-        "its old sum is not known"
+        "its old hash is not known"
     );
     fixture.scan_all();
     fixture.assert_matches_disk();

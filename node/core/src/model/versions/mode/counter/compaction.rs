@@ -1,7 +1,7 @@
-//! Folding keeps a counter small: old duplicates, and the shards of actors that have ended, become one sum
-//! for each window.
+//! Compaction keeps a counter small. It replaces the shards of retired actors, and old corrections for
+//! duplicate increments, with one sum per TTL window: the *base*.
 //!
-//! The owners agree only on that *part*. The rest of the counter may change all the time.
+//! The owners need to agree only on the compacted part, so increments can continue meanwhile.
 
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
@@ -10,21 +10,22 @@ use super::state::{CompactedBase, CompactionRound, Counter, Increment, Increment
 use crate::model::versions::dot::Actor;
 
 impl Counter {
-    /// True if there may be something to fold, once it is old enough.
+    /// A cheap test of whether the counter may need compaction once its entries are old enough.
     pub(crate) fn may_compact(&self) -> bool {
         self.shards.len() > 1 || !self.duplicates.is_empty()
     }
 
-    /// True if [`propose_compaction`](Self::propose_compaction) will find something to fold for these `owners`, once it is old.
+    /// True if [`Self::propose_compaction`] will find work for these `owners` once the entries are old
+    /// enough.
     pub(crate) fn has_compactable_part(&self, owners: &[NodeUuid]) -> bool {
-        // Each owner keeps its newest shard open.
+        // Each owner's newest shard is still in use, and cannot be compacted.
         let open = owners
             .iter()
             .filter_map(|owner| self.newest_actor_of(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
     }
 
-    /// Returns the actor under which a data directory goes on counting, if it has a shard.
+    /// Returns the newest actor of the data directory `uuid` that has a shard in this counter.
     #[must_use]
     pub fn newest_actor_of(&self, uuid: NodeUuid) -> Option<Actor> {
         self.shards
@@ -33,8 +34,8 @@ impl Counter {
             .copied()
     }
 
-    /// Returns the base that would fold all that is not newer than `upto_ms`, without its round. `owners`
-    /// are the data directories of the key's owners. `None` if there is nothing to fold.
+    /// Proposes a base that compacts all entries up to `upto_ms` (Unix ms); the caller sets its round.
+    /// `owners` are the data directories of the key's owners. `None` if there is nothing to compact.
     #[must_use]
     pub fn propose_compaction(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<CompactedBase> {
         let upto_ms = upto_ms.max(self.base.upto_ms);
@@ -56,7 +57,7 @@ impl Counter {
         is_new.then_some(base)
     }
 
-    /// True if there is such a shard, and neither it nor a duplicate about it is newer than `upto_ms`.
+    /// True if `actor` has a shard whose increments and duplicate entries are no newer than `upto_ms`.
     fn is_shard_idle(&self, actor: Actor, upto_ms: u64) -> bool {
         let mut newer = self
             .duplicates
@@ -81,7 +82,7 @@ impl Counter {
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
 
-    /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
+    /// Hashes the shards and duplicates that `base` replaces. `None` if this state does not match `base`.
     #[must_use]
     pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
@@ -99,7 +100,7 @@ impl Counter {
         Some(hash.digest128())
     }
 
-    /// Takes over the base that the owners have agreed on, if this state's last vote was for it.
+    /// Applies the compaction that the owners agreed on. Returns false unless this state last voted for it.
     pub fn commit_compaction(&mut self, base: CompactedBase) -> bool {
         let is_promised = self.voted_round == base.round;
         if is_promised {
@@ -111,7 +112,7 @@ impl Counter {
         is_promised
     }
 
-    /// Returns a hash of the whole state. The dot of a shard stands for its list and its end.
+    /// Hashes the whole state. A shard's dot determines its increments and expiry, so these are skipped.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = Xxh3::new();

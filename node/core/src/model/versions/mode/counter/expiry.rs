@@ -1,8 +1,8 @@
-//! The expiry of counters. Each increment gets an *end* when it is applied, and that end never changes.
+//! Counter expiry. Each increment gets an expiry time when it is applied, and that time never changes.
 //!
-//! The increments with one end are a *window*. A counter usually has one. It has more if two nodes began
-//! to count without hearing of each other, or if the ttl has become shorter. One end for the whole counter
-//! would not do: a merge would give the counts of an expired window the end of the next one.
+//! The increments that expire together form a *window*. A counter usually has one. It has more if two nodes
+//! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
+//! wrong: a merge would carry the counts of an expired window into the next one.
 
 use super::state::{Counter, Increment, IncrementCopies, Shard, WindowEnd, WindowSums};
 use crate::model::versions::dot::{Actor, Dot};
@@ -11,27 +11,27 @@ use crate::model::versions::dot::{Actor, Dot};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IncrementArgs {
     pub(crate) amount: i64,
-    /// How long a window lasts that this increment begins.
+    /// The lifetime of the new TTL window, if this increment starts one.
     pub(crate) lifetime: WindowLifetime,
 }
 
-/// How long a new window lasts.
+/// The lifetime of a counter's new TTL window: the group of increments that expire together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WindowLifetime {
-    /// For this many milliseconds.
+    /// The window ends after this many milliseconds.
     Ttl(u64),
-    /// Until this end.
+    /// The window ends at this fixed time.
     Until(WindowEnd),
 }
 
 impl Counter {
-    /// Returns the windows that have increments which are neither deleted nor known to have expired.
+    /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
     pub fn windows(&self) -> WindowSums {
         self.sums_by_window(self.shards.values(), self.duplicates.iter())
     }
 
-    /// Adds up what is live of the base, these shards and these duplicates.
+    /// Sums the compacted base and `shards` per TTL window, minus `duplicates` and deleted or expired counts.
     pub(super) fn sums_by_window<'a>(
         &self,
         shards: impl Iterator<Item = &'a Shard>,
@@ -57,11 +57,11 @@ impl Counter {
         sums
     }
 
-    /// Returns the ends of those copies of an increment that must not count. Only the copy that ends first
-    /// counts, and only while no copy is deleted.
+    /// For an increment that was applied more than once, returns the expiry times of the copies to subtract.
+    /// Only the copy that expires first counts, and none does if any copy was deleted.
     fn surplus_copy_expiries(&self, duplicate: &IncrementCopies) -> Vec<WindowEnd> {
         let end = |dot: &Dot| {
-            // A copy that was folded cannot be subtracted, so it is the one that counts.
+            // A copy that was compacted cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
                 return Some(WindowEnd::default());
             };
@@ -73,7 +73,7 @@ impl Counter {
         ends.into_iter().skip(counted).collect()
     }
 
-    /// Ends the windows whose end is at or before `now_ms`.
+    /// Marks the TTL windows that end at or before `now_ms` (Unix ms) as expired.
     pub fn expire(&mut self, now_ms: u64) {
         let ends = self.shards.values().map(|shard| shard.window_end);
         let ends = ends.chain(self.base.sums.keys().copied());
@@ -81,11 +81,11 @@ impl Counter {
         self.expired_until = passed.fold(self.expired_until, WindowEnd::max);
     }
 
-    /// Returns the end of a window that begins at `now_ms`. No increment of that time may end later.
+    /// Returns the end of a TTL window that starts at `now_ms`: the latest expiry for a new increment.
     #[must_use]
     pub fn new_window_end(&self, now_ms: u64, lifetime: WindowLifetime) -> WindowEnd {
         match lifetime {
-            // The clock that has ended the last window may be ahead of this one.
+            // The previous window may have been expired by a node whose clock is ahead of this node's.
             WindowLifetime::Ttl(ttl_ms) => {
                 WindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
             }
@@ -93,13 +93,13 @@ impl Counter {
         }
     }
 
-    /// Returns the end of an actor's shard, if some of its increments still count.
+    /// Returns when the actor's shard expires, or `None` if it has no live increments.
     fn live_shard_expiry(&self, actor: Actor) -> Option<WindowEnd> {
         let shard = self.shards.get(&actor)?;
         (shard.is_live() && self.expired_until < shard.window_end).then_some(shard.window_end)
     }
 
-    /// True if the shard of `actor` ends after `new_end`, as it does when the ttl has become shorter. The
+    /// True if the shard of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
     /// next increment then needs a new shard.
     #[must_use]
     pub fn shard_ends_after(&self, actor: Actor, new_end: WindowEnd) -> bool {
@@ -107,15 +107,15 @@ impl Counter {
             .is_some_and(|end| new_end < end)
     }
 
-    /// Prepares the shard of `actor` for an increment, which must follow. A shard in which nothing counts
-    /// joins the first window that ends by `new_end`, or else begins one that ends then.
+    /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
+    /// joins the earliest window that ends by `new_end`, or else starts one that ends at `new_end`.
     pub fn enter_window(&mut self, actor: Actor, new_end: WindowEnd) {
         if self.live_shard_expiry(actor).is_some() {
             return;
         }
         let end = self.windows().into_keys().fold(new_end, WindowEnd::min);
         let shard = self.shards.entry(actor).or_default();
-        // The expired increments of the shard must not get its new end.
+        // Mark the shard's expired increments as deleted, so that the new window does not revive them.
         shard.deleted = shard.current;
         shard.window_end = end;
     }

@@ -5,22 +5,22 @@
 //! | [`Shard`] of an actor | its count of dots `n`, total, [`WindowEnd`] and last increments | higher `n` |
 //! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
-//! | [`CompactedBase`] | for each end, the sum of the shards and duplicates that were folded | higher round |
-//! | `voted`, `base_deleted`, `deleted_ms`, `expired` | two rounds and two times | maximum |
+//! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
+//! | `voted_round`, `base_deleted`, `deleted_ms`, `expired_until` | two rounds and two times | maximum |
 //!
 //! ```text
-//! value   = (base if base_deleted < base.round) + Σ (now.total − deleted.total) − Σ surplus
+//! value   = (base if base_deleted < base.round) + Σ (current.total − deleted.total) − Σ surplus
 //! surplus = amount × (its dots above their shard's `deleted` − (1 if that is all of its dots))
 //! ```
 //!
-//! To *fold* is to compact: old shards and duplicates become one sum, the base.
-//! Each term has an end, and counts only while that is after `expired`.
+//! Compaction replaces old shards and duplicates with their sum, the *base*. Each term of the formula belongs
+//! to a TTL window, and counts only if that window ends after `expired_until`.
 //!
 //! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
-//! increment that was applied twice is never taken out of a shard: its [`IncrementCopies`] subtracts it. Sums wrap
-//! at 64 bits. No rule assumes a quorum.
+//! increment that was applied twice stays in both shards, and a *duplicate* entry ([`IncrementCopies`])
+//! subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
 //!
-//! Not decided here: when an actor ends (`versions::rules`), and how owners agree on a fold (`gc`).
+//! `versions::actor_rules` retires actors, and `maintain::gc` gets the owners to agree on a compaction.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,52 +34,52 @@ use crate::model::versions::{
     writer_table::{self, DatedOp, Retention, WRITERS_MAX},
 };
 
-/// No increment adds a duplicate to a counter that has this many.
+/// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
 pub const DUPLICATES_MAX: usize = 2_048;
-/// A shard lists at most this many increments besides its writer table, those in progress included. Further
-/// ones are refused.
+/// Maximum number of recent and in-flight increments that a shard remembers, besides the last increment of
+/// each writer (the writer table). Further increments are rejected.
 const RECENT_INCREMENTS_MAX: usize = 1_024;
-/// A counter with more shards than this has smaller writer tables, so that its record stays bounded.
+/// Beyond this many shards, each shard remembers fewer writers, so that the record stays bounded.
 const FULL_WRITER_TABLES_MAX: usize = 4;
 
-/// When increments expire, in unix milliseconds. The default has always passed.
+/// The time at which a group of increments expires, in Unix milliseconds. The default is in the past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WindowEnd(pub u64);
 
 impl WindowEnd {
-    /// The end of increments without a ttl.
+    /// The expiry time of increments without a TTL.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// Returns the time in unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
+    /// Returns the time in Unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
     #[must_use]
     pub fn at_ms(self) -> Option<u64> {
         (self != Self::NEVER).then_some(self.0)
     }
 }
 
-/// The sum of each window.
+/// The sums of a counter's increments, grouped by expiry time.
 pub type WindowSums = BTreeMap<WindowEnd, i64>;
 
-/// The sum of all that was folded.
+/// The total of a counter's old shards and duplicate entries, which compaction has removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactedBase {
-    /// The round of the last fold; zero if there was none.
+    /// The round of the last compaction; zero if there was none.
     pub round: CompactionRound,
-    /// The sums. Empty if every folded increment was deleted or had expired.
+    /// The sum for each expiry time. Empty if all compacted increments were deleted or had expired.
     pub sums: WindowSums,
-    /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
+    /// The last compaction's shards, ascending, which merges drop. The GC epoch excludes older states.
     #[serde(rename = "names")]
     pub actors: Vec<Actor>,
-    /// The duplicates up to this time, in unix milliseconds, are folded, and are never made again.
+    /// Duplicate entries up to this time, in Unix milliseconds, are compacted and never recreated.
     pub upto_ms: u64,
 }
 
-/// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
+/// Uniquely identifies one attempt to compact a counter. Later attempts have higher rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CompactionRound {
     /// The epoch of the ring.
     pub epoch: u64,
-    /// A number that the initiator has reserved on its disk.
+    /// A unique number from a range that the initiating node has reserved on disk.
     pub number: u64,
 }
 
@@ -88,18 +88,18 @@ pub struct CompactionRound {
 pub struct Increment {
     /// The hash of its operation id.
     pub op: OpHash,
-    /// What it adds.
+    /// The amount added; may be negative.
     pub amount: i64,
 }
 
-/// An increment in the list of a shard.
+/// An increment that a shard remembers in order to recognise retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecentIncrement {
-    /// The counter of its dot.
+    /// The sequence number of the increment's dot.
     pub n: u64,
-    /// Which increment it is.
+    /// The increment's operation id and amount.
     pub increment: Increment,
-    /// When it was first sent, in unix milliseconds.
+    /// When it was first sent, in Unix milliseconds.
     pub at_ms: u64,
 }
 
@@ -112,27 +112,27 @@ impl RecentIncrement {
     }
 }
 
-/// The state of a shard at one of its dots.
+/// A shard's running total as of one of its writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardTotal {
-    /// The counter of the dot.
+    /// The sequence number of that write's dot.
     pub n: u64,
     /// The sum of the increments up to that dot.
     pub total: i64,
 }
 
-/// What one actor has counted.
+/// One actor's contribution to a counter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shard {
-    /// The newest state. A delete takes a dot too, but adds nothing.
+    /// The current total. A delete also advances its sequence number, without changing the sum.
     pub current: ShardTotal,
-    /// The newest state that a delete has seen, or that belongs to an earlier window.
+    /// The earlier total to subtract from `current`, because it was deleted or has expired.
     pub deleted: ShardTotal,
     /// When the increments after `deleted` expire.
     pub window_end: WindowEnd,
-    /// The writer table and the last increments, ascending by dot. Never empty once there was one.
+    /// The latest increments, and each writer's last one, ascending by dot. Empty only before the first.
     pub recent: Arc<[RecentIncrement]>,
-    /// The newest time of an increment that has left the writer table.
+    /// The time of the newest increment evicted from the writer table. Older retries may go unrecognised.
     pub dedup_horizon_ms: u64,
 }
 
@@ -148,8 +148,8 @@ impl Shard {
         self.current.total.wrapping_sub(self.deleted.total)
     }
 
-    /// Lists `new`, and drops what is neither among the last `recent_max` increments, nor in progress, nor in a
-    /// writer table of `capacity` entries. Returns the dropped increments whose answer is missing.
+    /// Adds `new` to `recent`, keeping the last `recent_max` increments, those in flight, and the last one of
+    /// up to `capacity` writers. Returns the evicted increments that were never acknowledged.
     fn remember_increment(
         &mut self,
         new: RecentIncrement,
@@ -157,7 +157,7 @@ impl Shard {
         capacity: usize,
         ack_state: impl Fn(u64) -> AckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
-        // Choosing the table costs a sort, so increments leave the list in steps.
+        // Eviction needs a sort, so it runs only once every few increments.
         let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1)
             || RECENT_INCREMENTS_MAX <= self.recent.len();
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
@@ -197,10 +197,10 @@ impl Shard {
     }
 }
 
-/// Where an increment was applied, if that may be more than once.
+/// The dots of an increment that retries may have applied more than once. Used to subtract the surplus.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IncrementCopies {
-    /// The newest time among its copies, in unix milliseconds.
+    /// The newest time among its copies, in Unix milliseconds.
     pub at_ms: u64,
     /// The dots of its copies.
     pub dots: BTreeSet<Dot>,
@@ -220,63 +220,63 @@ impl IncrementCopies {
     }
 }
 
-/// What a reader has seen of a counter. A delete removes exactly this.
+/// The causal context of a counter read. A delete with this context removes exactly the increments read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CounterContext {
     /// The state of each shard, ascending by actor.
     pub shards: Vec<(Actor, ShardTotal)>,
-    /// The last round of folding that was voted on.
+    /// The last compaction round that was voted on.
     pub voted_round: CompactionRound,
-    /// The round of the base.
+    /// The last compaction round that was applied.
     pub base_round: CompactionRound,
 }
 
-/// What the coordinator knows of the answer to one of its increments.
+/// Whether the coordinator has acknowledged an increment to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckState {
     /// The increment is still in progress.
     Pending,
-    /// The client was told that it is stored.
+    /// The coordinator has reported success to the client.
     Acknowledged,
-    /// The increment has ended otherwise, so a retry is likely.
+    /// The request ended without success, so the client is likely to retry.
     Unacknowledged,
 }
 
-/// Why a counter did not change.
+/// Why an increment or delete was not applied to a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterRejection {
     /// The increment was applied before.
     AlreadyApplied,
-    /// The operation id has added another amount.
+    /// The operation id was already used with a different amount.
     OpIdReused,
     /// The retry is so old that the first attempt may have been forgotten.
     TooOld,
-    /// The counter has its maximum of duplicates.
+    /// The counter already has [`DUPLICATES_MAX`] entries for retried increments.
     TooManyDuplicates,
     /// Too many increments of this shard are in progress.
     TooManyInFlight,
-    /// The context of the delete has seen more than this state.
+    /// The delete's context covers updates that this replica has not received.
     BehindContext,
-    /// The owners have voted on a fold since the context of the delete was read.
+    /// The owners have voted on a compaction since the delete's context was read.
     OutdatedContext,
 }
 
 /// The state of a counter on one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counter {
-    /// What each actor has counted.
+    /// Each actor's contribution to the value.
     pub shards: BTreeMap<Actor, Shard>,
-    /// The increments that were, or may be, applied twice. All are newer than the base.
+    /// The increments that retries may have applied twice. All are newer than `base.upto_ms`.
     pub duplicates: BTreeMap<Increment, IncrementCopies>,
-    /// What was folded.
+    /// The total of the shards and duplicate entries that were compacted.
     pub base: CompactedBase,
-    /// The last round of folding on which an owner has voted.
+    /// The last compaction round on which an owner has voted.
     pub voted_round: CompactionRound,
-    /// The bases of the rounds up to this one are deleted.
+    /// `base` counts as deleted unless its round is later than this one.
     pub base_deleted: CompactionRound,
-    /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
+    /// When the last delete was sent, in Unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
-    /// The latest end that a node has seen pass.
+    /// The end of the latest TTL window that some node has seen expire.
     pub expired_until: WindowEnd,
 }
 
@@ -287,22 +287,22 @@ impl Counter {
         self.windows().into_values().reduce(i64::wrapping_add)
     }
 
-    /// True if `actor` has a shard, or its data directory has fewer than `shards_max`. The shards of
-    /// other nodes do not count, so they never stop this one.
+    /// True if `actor` already has a shard, or its data directory has fewer than `shards_max`. The limit is
+    /// per node, so other nodes' shards never block this node's increments.
     #[must_use]
     pub fn within_shard_limit(&self, actor: Actor, shards_max: usize) -> bool {
         let own = self.shards.keys().filter(|other| other.uuid == actor.uuid);
         self.shards.contains_key(&actor) || own.count() < shards_max
     }
 
-    /// Returns the newest time of an increment or delete, in unix milliseconds.
+    /// Returns the newest time of an increment or delete, in Unix milliseconds.
     #[must_use]
     pub fn modified_ms(&self) -> u64 {
         let times = self.shards.values().map(Shard::last_increment_ms);
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
-    /// True if the shard of `actor` may soon need more duplicates than the counter has room for.
+    /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATES_MAX`].
     pub fn nears_duplicate_limit(&self, actor: Actor, ack_state: impl Fn(Dot) -> AckState) -> bool {
         let capacity = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
         let shard = self
@@ -317,7 +317,7 @@ impl Counter {
 
     /// Merges the state of another replica into this one.
     pub fn merge(&mut self, other: &Self) {
-        // Both states have linked their own lists and duplicates. Only what is new here needs that again.
+        // Each side has already detected its own duplicates, so only newly received increments are checked.
         let mut added = BTreeSet::new();
         for (actor, theirs) in &other.shards {
             let ours = self.shards.entry(*actor).or_default();
@@ -353,11 +353,11 @@ impl Counter {
         self.expired_until = self.expired_until.max(other.expired_until);
     }
 
-    /// Adds each listed copy of these increments to its duplicate. Two copies without a duplicate get one.
+    /// Searches all shards for copies of `increments`, and records those found in `duplicates` as needed.
     fn record_duplicates(&mut self, increments: &BTreeSet<Increment>) {
         let mut copies = Vec::new();
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
-            // The duplicate of an older copy is folded, and would subtract it a second time.
+            // Skip copies that compaction has already corrected for, or they would be subtracted twice.
             let listed = shard
                 .recent
                 .iter()
@@ -377,7 +377,7 @@ impl Counter {
         }
     }
 
-    /// Returns the amount that an operation has added, if the counter lists it or has a duplicate for it.
+    /// Returns the amount of the increment `op`, if the counter still remembers it.
     #[must_use]
     pub fn amount_of(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
@@ -387,8 +387,8 @@ impl Counter {
         known.find(|known| known.op == op).map(|known| known.amount)
     }
 
-    /// True if an increment that is neither listed nor a duplicate may have been applied nevertheless. It was
-    /// not sent before `at_ms`.
+    /// True if the increment `op`, first sent at or after `at_ms`, may have been applied and since forgotten.
+    /// Meaningful only if [`amount_of`](Self::amount_of) does not find it.
     #[must_use]
     pub fn may_have_dropped(&self, op: OpHash, at_ms: u64) -> bool {
         let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
@@ -402,7 +402,7 @@ impl Counter {
     ///
     /// # Errors
     ///
-    /// If it was applied before, or may have been.
+    /// `AlreadyApplied` or `OpIdReused` if the id is remembered, and `TooOld` if it may have been forgotten.
     pub fn check_retry(
         &self,
         increment: Increment,
@@ -418,12 +418,12 @@ impl Counter {
         }
     }
 
-    /// Applies an increment under the next dot of `actor`. The shard then lists its last `recent_max`
-    /// increments, its writer table, and the older ones whose `ack_state` is still open.
+    /// Applies an increment under the next dot of `actor`, and returns that dot. The shard remembers its last
+    /// `recent_max` increments, each writer's last one, and those whose `ack_state` is pending.
     ///
     /// # Errors
     ///
-    /// If the counter would outgrow a limit. It must then be dropped.
+    /// `TooManyInFlight` or `TooManyDuplicates`. The caller must then discard this partly updated state.
     pub fn apply_increment(
         &mut self,
         actor: Actor,
@@ -460,7 +460,7 @@ impl Counter {
             .ok_or(CounterRejection::TooManyDuplicates)
     }
 
-    /// Takes the next dot of an actor, and adds nothing.
+    /// Allocates the actor's next dot without changing the counter's value.
     pub fn next_dot(&mut self, actor: Actor) -> Dot {
         let shard = self.shards.entry(actor).or_default();
         shard.current.n += 1;
@@ -468,7 +468,7 @@ impl Counter {
         Dot { actor, n }
     }
 
-    /// Returns what a reader of this state sees.
+    /// Returns the context with which a later delete removes exactly the increments in this state.
     #[must_use]
     pub fn causal_context(&self) -> CounterContext {
         let shards = self.shards.iter();
@@ -485,7 +485,7 @@ impl Counter {
     ///
     /// # Errors
     ///
-    /// If this state lacks some of them, or they may have been folded with others since.
+    /// `BehindContext` if this state lacks some of them; `OutdatedContext` if they may have been compacted.
     pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRejection> {
         if seen.voted_round < self.voted_round {
             return Err(CounterRejection::OutdatedContext);
@@ -511,7 +511,7 @@ impl Counter {
                 shard.deleted = shard.deleted.max(*tally);
             }
         }
-        // A reader who saw the vote saw all that its round folds, even before the commit.
+        // A reader that saw a compaction vote also saw all increments of that round, even before its commit.
         self.base_deleted = self.base_deleted.max(seen.voted_round);
     }
 }

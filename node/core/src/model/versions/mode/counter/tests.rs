@@ -1,7 +1,7 @@
-//! Plays histories of one counter on the owners A, B, C and the fallbacks F, G, without any quorum.
+//! Runs histories of one counter on the owners A, B, C and the fallbacks F, G, without any quorum.
 //!
-//! Beside each state travels the plain truth: the operations that it has seen, and those that a delete had
-//! seen. The value must be the sum of the others, each once, until the first of its copies expires.
+//! A reference model tracks the operations that each replica has seen, and those that were deleted. The value
+//! must be the sum of the undeleted operations, each counted once until its first copy expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,13 @@ use crate::{
 const NODES: [&str; 5] = ["A", "B", "C", "F", "G"];
 const OWNERS: usize = 3;
 
-/// A replica's state, and the truth about it.
+/// A replica's actual state, with the reference model to check it against.
 #[derive(Clone, Debug, Default)]
 struct ModelReplica {
     state: Option<VersionSet>,
     seen_ops: BTreeSet<u32>,
     deleted_ops: BTreeSet<u32>,
-    /// The end that each copy of an operation got when it was applied.
+    /// The expiry time that each copy of an operation got when it was applied.
     expiries: BTreeSet<(WindowEnd, u32)>,
     gc_epoch: u64,
 }
@@ -61,16 +61,16 @@ impl ModelReplica {
 struct CounterModel {
     nodes: [(DotAllocator, ModelReplica); 5],
     unacknowledged: BTreeSet<Dot>,
-    /// A message on its way, and what a client has read.
+    /// A delayed message: the state that the step `send` captures, and `take` delivers.
     message: ModelReplica,
     context: ModelReplica,
-    /// The folds that the owners have agreed on.
+    /// The compactions that the owners have agreed on.
     agreed_bases: Vec<CompactedBase>,
-    /// Operation k is sent at time k. Those up to `last_retired_op` arrive no more.
+    /// Whether each operation was acknowledged. Operation k is sent at time k, unless k <= `last_retired_op`.
     sent_ops: BTreeMap<u32, bool>,
     last_retired_op: u32,
     recent_max: usize,
-    /// The time by which counters expire.
+    /// The current time, used only for expiry.
     now_ms: u64,
     lifetime: WindowLifetime,
 }
@@ -162,7 +162,7 @@ impl CounterModel {
                 .into_iter()
                 .for_each(|(from, to)| self.repair(from, to)),
             "restart" => self.restart(node(1)),
-            "damage" => self.nodes[node(1)].1.lose_record(),
+            "corrupt" => self.nodes[node(1)].1.lose_record(),
             "age" => self.last_retired_op = self.sent_ops.keys().last().copied().unwrap_or(0),
             "fold" => _ = self.compact(),
             "commit" => self.commit(node(1)),
@@ -180,14 +180,14 @@ impl CounterModel {
                     state.expire(self.now_ms);
                 }
             }
-            other => panic!("{other} is no step"),
+            other => panic!("unknown step {other}"),
         }
     }
 
-    /// The `outcome` is `unknown` if the client gets no answer, and `cut` if the power fails after the new
+    /// The `outcome` is `unknown` if the client gets no response, and `cut` if the power fails after the new
     /// state was sent, and before it is stored.
     fn add(&mut self, node: usize, op: u32, is_retry: bool, outcome: Option<&str>) {
-        // A short list forgets an acknowledged first attempt, which is the counter's one limit.
+        // Skip the one case that counters cannot deduplicate: a retry of an evicted, acknowledged increment.
         let is_beyond = self
             .sent_ops
             .get(&op)
@@ -269,7 +269,7 @@ impl CounterModel {
     }
 
     fn repair(&mut self, from: usize, to: usize) {
-        // A sender whose state is refused as too old reads it again.
+        // Use the receiver's GC epoch, because a real sender would reread its state after a rejection.
         let gc_epoch = self.nodes[to].1.gc_epoch;
         self.deliver(
             to,
@@ -309,7 +309,7 @@ impl CounterModel {
         replica.deleted_ops.extend(&message.deleted_ops);
     }
 
-    /// Runs a round up to the decision, with no other step in between. The tests of `gc` cover its messages.
+    /// Runs a compaction round atomically, up to but excluding the commit. The `gc` tests cover its messages.
     fn compact(&mut self) -> Option<()> {
         let directories: Vec<_> = (0..OWNERS).map(uuid).collect();
         let first = self.nodes[0].1.counter();
@@ -354,7 +354,7 @@ impl CounterModel {
     }
 }
 
-/// Each history ends with a wrong value if its rule is left out.
+/// Defines one test per history. Each history yields a wrong value without the rule that it is named after.
 macro_rules! histories {
     ($($name:ident: $history:literal,)*) => {$(
         #[test]
@@ -369,7 +369,7 @@ histories! {
     restart_starts_new_shard: "add A 1; add A 2 cut; take B; add A 3",
     missing_record_starts_new_shard: "add F 1; handoff F C; add F 2",
     receiving_own_lost_increments_starts_new_shard:
-        "add A 1; settle; add A 2; repair A B; damage A; repair C A; add A 3",
+        "add A 1; settle; add A 2; repair A B; corrupt A; repair C A; add A 3",
     compacted_shard_is_not_reused: "add G 1; handoff G B; FOLD; commit C; repair A G; add G 2",
     retry_is_tracked_as_duplicate: "retry A 1; add A 2; retry F 1",
     merge_deduplicates_retried_increment: "add A 1 unknown; retry F 1",
@@ -377,7 +377,8 @@ histories! {
     delete_keeps_later_increments_of_same_shard: "add C 1; read C; delete C; add C 2",
     deleting_one_copy_deletes_retried_increment: "add A 1 unknown; retry B 1; read B; delete B",
     delete_is_rejected_if_replica_is_behind_context: "add B 1; add A 2; read B; delete A",
-    delete_context_from_before_compaction_vote_is_rejected: "add F 1; handoff F A; read A; FOLD; delete B; commit C",
+    delete_context_from_before_compaction_vote_is_rejected:
+        "add F 1; handoff F A; read A; FOLD; delete B; commit C",
     delete_after_compaction_vote_removes_base: "add F 1; handoff F A; FOLD; commit C; read A; delete A",
     expired_increment_does_not_count_in_later_window: "ttl 1; add A 1; tick; add C 2",
     reused_shard_drops_expired_increments: "ttl 1; add A 1; settle; tick; add A 2",

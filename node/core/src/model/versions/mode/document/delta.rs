@@ -11,8 +11,8 @@ use super::{
 use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};
 
 impl VersionSet {
-    /// Reduces the outline of a delta to the fields that differ from `before`. Does nothing unless both
-    /// states are documents with a value.
+    /// Reduces this delta to the fields that differ from `before`. Does nothing unless both states are
+    /// documents with a value.
     pub(crate) fn omit_unchanged_fields(&mut self, before: &Self) {
         let (Some((new, hash)), Some((old, _))) = (self.live_document(), before.live_document())
         else {
@@ -30,13 +30,14 @@ impl VersionSet {
         self.set_document(partial.into());
     }
 
-    /// Takes the fields that this outline omits from `local`. False if `local` cannot merge the delta.
+    /// Fills in the fields that this delta omits from `local`. False if `local` cannot merge the delta.
     pub(in crate::model::versions::mode) fn complete_document(
         &mut self,
         base: &VersionVector,
         local: &Self,
     ) -> bool {
-        // An entry that the sender has not seen may be a copy, and only the whole list of ids tells that.
+        // An entry unknown to the sender may stem from a retry. Only a full record has the ids to detect
+        // that.
         let is_unseen = |dot| !self.vector.covers(dot);
         if !local.vector.dominates(base) || local.rules().has_dot(local, &is_unseen) {
             return false;
@@ -63,7 +64,7 @@ impl VersionSet {
             .is_some_and(|(_, hash)| hash == omitted.hash)
     }
 
-    /// Returns the document and its hash, if it has a value. Only then does the hash cover expired contents.
+    /// Returns the document and its hash if it has a value; only then does the hash reflect expired entries.
     fn live_document(&self) -> Option<(&Document, u64)> {
         let (dot, _) = self
             .siblings()
@@ -72,7 +73,8 @@ impl VersionSet {
     }
 }
 
-/// Returns what turns `old` into `new`, once all entries of `old` have this expiry; `None` if that suffices.
+/// Returns the changes from `old` to `new`, treating all entries of `old` as having `expiry`. `None` if
+/// equal.
 fn diff_fields(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
     let removal = |gone: &Field| {
         let empty = Field {

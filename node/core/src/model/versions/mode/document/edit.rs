@@ -13,16 +13,16 @@ use crate::model::{
     versions::version_vector::VersionVector,
 };
 
-/// A document that merges have made too large can be put back with up to this many fields.
+/// The field limit for writing back a document that merges have grown beyond the normal limit.
 pub(super) const OVERSIZE_FIELDS_MAX: usize = OVERSIZE_FACTOR as usize * FIELDS_MAX;
 
-/// What a request does to a document.
+/// The kind of a write to a document, with its options and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Edit {
     pub(crate) kind: EditKind,
     /// True if the write gives an existing document a new expiry.
     pub(crate) sets_expiry: bool,
-    /// True if the write names something to remove, and no context says what its writer has seen.
+    /// True if the write removes fields or the document, and has no causal context.
     pub(crate) removes_without_context: bool,
     /// The JSON text must not grow beyond this many bytes.
     pub(crate) bytes_max: u32,
@@ -31,11 +31,11 @@ pub(crate) struct Edit {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EditKind {
-    /// Sets the fields of its value, and removes all others. It skips those that are as its writer read them.
+    /// Replaces the document, but does not rewrite the fields that the client left unchanged since its read.
     Put,
-    /// A put with a context that skips no field, and so ends all conflicts that were read.
+    /// A put with a context that rewrites every field, and so resolves all conflicts that were read.
     PutAllFields,
-    /// Sets the fields of its value beside what is there, as a concurrent write would.
+    /// Adds its field values alongside the existing ones, as a concurrent write would.
     BlindPut,
     /// Sets and removes fields as in RFC 7396.
     Patch,
@@ -53,18 +53,18 @@ impl EditKind {
     }
 }
 
-/// The entries that a write may replace.
+/// Which existing field values (entries) a write may replace.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReplaceScope<'a> {
     Nothing,
-    /// Those that the writer's context covers.
+    /// The entries that the write's causal context covers.
     InContext(&'a VersionVector),
-    /// Those that are not dated after the write. Later ones may have followed its first attempt.
+    /// For retries: the entries no newer than the write. Newer ones may have followed its first attempt.
     Earlier,
     All,
 }
 
-/// Returns what the writer of the put `new` has read, or `None` if the hashes of its context cannot tell.
+/// Recovers the fields that the client read before putting `new` from its context's hashes, if possible.
 pub(super) fn fields_read_by_client(
     read: &FieldHashes,
     stored: View<'_>,
@@ -91,7 +91,7 @@ fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHas
     }
 }
 
-/// One write on its way through the fields.
+/// Applies one write recursively to the fields of a document.
 pub(super) struct Editor<'a> {
     pub(super) kind: EditKind,
     pub(super) source: EntryOrigin,
@@ -100,7 +100,7 @@ pub(super) struct Editor<'a> {
     /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
     pub(super) replaces_expired: bool,
     pub(super) read_fields: Option<ReadFields>,
-    /// False if another copy of the write may have an earlier date, and so a lower rank.
+    /// False if another attempt of the write may have an earlier time, and so rank lower in conflicts.
     pub(super) has_stable_rank: bool,
 }
 
@@ -152,7 +152,7 @@ impl Editor<'_> {
                     self.remove(child);
                     !child.is_empty()
                 });
-                // A slice would keep the whole request in memory for as long as the field lasts.
+                // Copy the value, because a slice would pin the whole request buffer.
                 self.set(field, Content::Leaf(Bytes::copy_from_slice(text)));
             }
             Json::Object(object) => {
@@ -167,7 +167,7 @@ impl Editor<'_> {
         true
     }
 
-    /// True if the writer of a put has read this very value in the field.
+    /// True if the client read exactly this value at `path`, so that its put does not change the field.
     fn was_read(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
         let Some(read) = &self.read_fields else {
             return false;
@@ -189,7 +189,7 @@ impl Editor<'_> {
         }
     }
 
-    /// Removes what the write has seen in a field and below it.
+    /// Removes the entries that the write may replace from a field and all its descendants.
     fn remove(&self, field: &mut Field) {
         field.change_entries(&|entries| {
             let seen = tags_of(entries, |entry| self.may_replace(entry));
@@ -197,14 +197,15 @@ impl Editor<'_> {
         });
     }
 
-    /// Puts `content` in the place of the entries that the write has seen in this one field.
+    /// Writes `content` to this field, replacing the entries that the write has seen. Children are
+    /// unaffected.
     fn set(&self, field: &mut Field, content: Content) {
         let entries = &mut field.entries;
         let unseen_leaves = tags_of(entries, |entry| {
             entry.content != Content::Object && !self.may_replace(entry)
         });
-        // One entry is enough to say that a field is an object, so writes with old contexts add none. But an
-        // entry that hides an unseen leaf stays: the leaf would return if a copy of this write were replaced.
+        // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
+        // those that hide an unseen value, which would reappear if a retry of this write were replaced.
         let is_redundant = |entry: &FieldEntry| {
             content == Content::Object
                 && entry.content == content
@@ -219,7 +220,7 @@ impl Editor<'_> {
         });
         let ranks = entries.iter().map(|entry| entry.origin.rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
-        // Without a certain rank, a copy of any current value may replace this write elsewhere.
+        // If this write's rank varies by attempt, a retry of any current value may replace it elsewhere.
         let may_outrank = |entry: &FieldEntry| {
             let is_current_leaf = !entry.is_superseded && matches!(entry.content, Content::Leaf(_));
             self.source.rank() < entry.origin.rank() || !self.has_stable_rank && is_current_leaf
@@ -231,7 +232,7 @@ impl Editor<'_> {
                 .filter(|_| !self.has_stable_rank)
                 .map(|(_, tag)| tag),
         );
-        // What a replaced entry has hidden stays hidden, even if this write has not seen it.
+        // Inherit the `supersedes` lists of the replaced entries, so that hidden values stay hidden.
         let replaced = entries
             .iter()
             .filter(|entry| seen.contains(&entry.origin.tag));
@@ -259,7 +260,7 @@ impl Editor<'_> {
     }
 }
 
-/// Returns the tags of the chosen entries. A write replaces by tag, so that no copy of them stays.
+/// Returns the request tags of the chosen entries. Replacing by tag also removes the copies made by retries.
 fn tags_of(
     entries: &[FieldEntry],
     is_chosen: impl Fn(&FieldEntry) -> bool,

@@ -1,5 +1,5 @@
-//! The hashes of a document's fields in a causal context. A put compares them to find what its writer has
-//! changed. The record cannot tell that, because it may no longer have the values that were read.
+//! The hashes of a document's fields in a causal context. A put uses them to find the fields that the client
+//! has changed, because the record may no longer contain the values that the client read.
 
 use bytes::{BufMut as _, BytesMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -8,7 +8,7 @@ use crate::model::versions::codec::{self, Malformed, Reader};
 
 /// A context has at most this many hashes, so that it fits into an HTTP header.
 const HASHES_MAX: usize = 128;
-/// A group is solved among at most this many fields, so a wrong solution has a chance of 2^-32 at most.
+/// Maximum fields considered when decoding a group's XOR hash. Limits the chance of a false match to 2^-32.
 const CANDIDATES_MAX: usize = 32;
 
 /// The hash of a field's path.
@@ -31,8 +31,8 @@ impl PathHash {
     }
 }
 
-/// One hash for each field of a small document, ascending. A document of 128 fields or more has one hash for
-/// each of 128 groups of paths instead.
+/// The hashes of the fields that a client has read: one per field, sorted. With 128 fields or more, the
+/// fields are divided by path into 128 groups, and each group is represented by the XOR of its hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldHashes(Vec<u64>);
 
@@ -62,13 +62,13 @@ impl FieldHashes {
         self.0.len() == HASHES_MAX
     }
 
-    /// Returns the hashes of single fields, ascending. They must not be grouped.
+    /// Returns the per-field hashes. Only valid if [`is_grouped`](Self::is_grouped) is false.
     pub(super) fn to_read_fields(&self) -> ReadFields {
         ReadFields(self.0.clone())
     }
 
-    /// Finds the fields that make up these groups, among those of a put and those that the record still has.
-    /// Returns `None` if a field that was read is in neither, because both sides have changed it.
+    /// Recovers per-field hashes from the group hashes, using the `put` and `stored` fields as candidates.
+    /// Returns `None` if a field that was read is in neither, because both have changed it.
     pub(super) fn ungroup(
         &self,
         put: &[(PathHash, &[u8])],
@@ -119,7 +119,7 @@ impl ReadFields {
     }
 }
 
-/// Returns those of `hashes` whose XOR is `xor`, by Gaussian elimination over GF(2).
+/// Returns a subset of `hashes` whose XOR is `xor`, found by Gaussian elimination over GF(2).
 fn subset_with_xor(mut hashes: Vec<u64>, xor: u64) -> Option<Vec<u64>> {
     // A row is a XOR of hashes, and the bit set of their positions.
     let reduce = |row: (u64, u64), by: &(u64, u64)| row.min((row.0 ^ by.0, row.1 ^ by.1));

@@ -1,8 +1,8 @@
 //! The state of a document, and its merge: an observed-remove map whose fields are multi-value registers.
 //!
-//! Two coordinators may apply one request, under two dots. These *copies* have one [`RequestTag`], write the same
-//! paths, and count as one: a state that knows the tag, but has no entry with it in a field, has replaced
-//! that field of every copy.
+//! After a retry, two coordinators may apply one request under different dots. These *copies* share a
+//! [`RequestTag`], write the same paths, and count as one write. If a state knows a tag but has no entry with
+//! that tag in some field, it has replaced the field's value for every copy.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -13,12 +13,13 @@ use crate::model::versions::{
     version_vector::VersionVector,
 };
 
-/// A hash of a request and its operation id. Different requests under one id are no copies of each other.
+/// Identifies a request and its retries. Hashes the request as well as its id, since a client may reuse an
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestTag(pub(crate) u64);
 
 impl RequestTag {
-    /// The tag of all [renewal entries](FieldEntry::renewal). Only their dots tell whether they were replaced.
+    /// The tag shared by all [renewal entries](FieldEntry::renewal), which merges tell apart by dot only.
     const RENEWAL: Self = Self(0);
 
     pub(super) fn of(op: OpHash, request_hash: u32) -> Self {
@@ -31,18 +32,18 @@ impl RequestTag {
 pub(crate) struct EntryOrigin {
     pub(crate) dot: Dot,
     pub(crate) tag: RequestTag,
-    /// The time of the first attempt, in unix milliseconds.
+    /// The time of the first attempt, in Unix milliseconds.
     pub(crate) date_ms: u64,
 }
 
 impl EntryOrigin {
-    /// Orders concurrent values, in the same way in all fields. The greatest is shown.
+    /// Orders concurrent values consistently across all fields. Readers see the value of the highest rank.
     pub(super) const fn rank(&self) -> (u64, RequestTag) {
         (self.date_ms, self.tag)
     }
 }
 
-/// When a document expires: a last-write-wins register. Times are in unix milliseconds.
+/// When a document expires: a last-write-wins register. Times are in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Expiry {
     pub(crate) set_at_ms: u64,
@@ -51,14 +52,14 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// The expiry of a document that no write has given one. It loses against every other.
+    /// The default of never expiring. Any explicitly set expiry wins over it in a merge.
     pub(crate) const UNSET: Self = Self {
         set_at_ms: 0,
         end_ms: u64::MAX,
     };
 }
 
-/// What a write has put into a field.
+/// The value that a write has assigned to a field.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Content {
     /// The field is an object, even if it has no fields itself.
@@ -76,16 +77,16 @@ pub(crate) struct FieldEntry {
     pub(crate) content: Content,
     /// The document's expiry after the last write that has seen this entry.
     pub(crate) expiry: Expiry,
-    /// True if a write of lower rank has replaced the entry. It is kept, because the copies of two writes
-    /// can replace each other, and both values would be lost.
+    /// True if a write of lower rank has replaced this entry. The entry is kept, hidden, because the retries
+    /// of two writes can replace each other, which would otherwise lose both values.
     pub(crate) is_superseded: bool,
-    /// The reserves that this entry has replaced. The view decides which of them stay hidden.
+    /// The tags of the superseded entries that this entry replaced. `View` decides which of them stay hidden.
     pub(crate) supersedes: Box<[RequestTag]>,
 }
 
 impl FieldEntry {
-    /// Returns the entry that a renewal adds to the root. It carries the new expiry even if concurrent writes
-    /// replace all other entries. As a reserve without content, it cannot undo a concurrent delete.
+    /// Returns the root entry for a TTL renewal. It carries the new expiry even if concurrent writes replace
+    /// all other entries. It is marked superseded and has no content, so it cannot undo a concurrent delete.
     pub(super) fn renewal(origin: EntryOrigin, expiry: Expiry) -> Self {
         Self {
             origin: EntryOrigin {
@@ -104,7 +105,7 @@ impl FieldEntry {
     }
 }
 
-/// A field with all that is nested in it. Only the root may be empty.
+/// A document field with its concurrent values and nested fields. Only the root may be empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Field {
     /// Valid UTF-8, without escapes.
@@ -119,7 +120,7 @@ pub(crate) struct Field {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Document {
     pub(crate) root: Field,
-    /// When the last delete was applied, in unix milliseconds; zero if never.
+    /// When the last delete was applied, in Unix milliseconds; zero if never.
     pub(crate) deleted_at_ms: u64,
     /// Present only in a [delta](super::delta) whose `root` has just the changed fields.
     pub(crate) omitted: Option<OmittedFields>,
@@ -130,19 +131,19 @@ pub struct Document {
 pub(crate) struct OmittedFields {
     /// The hash of all entries of the whole document.
     pub(crate) hash: u64,
-    /// The expiry of the omitted entries. A write with a ttl changes it in every field.
+    /// The expiry of the omitted entries. A write with a TTL changes it in every field.
     pub(crate) expiry: Expiry,
 }
 
 /// The writes that one side of a merge has seen.
 pub(super) struct SeenWrites<'a> {
     pub(super) vector: &'a VersionVector,
-    /// Ascending.
+    /// The request tags of the writes, sorted.
     pub(super) tags: Vec<RequestTag>,
 }
 
 impl SeenWrites<'_> {
-    /// True if this side, which has `existing` in a field, has replaced the other side's `entry` there.
+    /// True if this side has seen and replaced the other side's `entry`. `existing` is this side's field.
     fn has_replaced(&self, entry: &FieldEntry, existing: &[FieldEntry]) -> bool {
         let EntryOrigin { dot, tag, .. } = entry.origin;
         if self.vector.covers(dot) {
@@ -254,7 +255,7 @@ impl Field {
             .iter()
             .filter(|entry| !ours.has_replaced(entry, &self.entries));
         let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
-        // Of one dot, the last stays: a renewal brings back content that has expired before it arrived.
+        // For equal dots, the last-set expiry wins, so a late renewal restores content that had expired.
         both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));
         let merged: SmallVec<[FieldEntry; 1]> = both
             .chunk_by(|a, b| a.origin.dot == b.origin.dot)

@@ -1,6 +1,6 @@
-//! What a reader sees of a document: one JSON object, its conflicts, and one expiry.
+//! Resolves a document's concurrent entries into one JSON object, a list of conflicts, and an expiry time.
 //!
-//! None of these depends on the reader's time. The whole document expires at once.
+//! The result does not depend on the current time, because a document expires as a whole.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::model::{json, versions::mode::conflicts::ConflictList};
 
-/// What a reader sees in a field.
+/// The winning value of a field, which readers see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VisibleValue<'a> {
     Object,
@@ -23,7 +23,7 @@ pub(super) enum VisibleValue<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     root: &'a Field,
-    /// The time of the last write. What had expired by then does not share that write's expiry.
+    /// The time of the last write. Entries that had expired by then are not revived by that write's TTL.
     last_write_ms: u64,
 }
 
@@ -69,8 +69,8 @@ impl<'a> View<'a> {
 
     /// Returns the concurrent values of a field.
     ///
-    /// Reserves can hide each other in a cycle, of which one value must remain. So a reserve that is hidden
-    /// itself hides only lower ranks.
+    /// Superseded entries can hide each other in a cycle. To leave one value visible, an entry that is itself
+    /// hidden can hide only entries of lower rank.
     fn concurrent_entries(self, field: &'a Field) -> impl Iterator<Item = &'a FieldEntry> {
         let live = field
             .entries
@@ -85,7 +85,7 @@ impl<'a> View<'a> {
             if !entry.is_superseded {
                 return true;
             }
-            // Nearly always a current entry hides it, which saves the nested search.
+            // Fast path: a superseded entry is nearly always hidden by a current one.
             if hiders(entry.origin.tag).any(|hider| !hider.is_superseded) {
                 return false;
             }
@@ -96,7 +96,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// An object wins over a leaf, so that no nested edit is hidden.
+    /// Returns a field's winning value. An object wins over any other value, so no nested edit is hidden.
     pub(super) fn visible_value(self, field: &'a Field) -> Option<VisibleValue<'a>> {
         if field
             .children
@@ -152,7 +152,7 @@ impl<'a> View<'a> {
         out.push(b'}');
     }
 
-    /// Returns the distinct values that are not shown, those of the highest rank first.
+    /// Returns each field's distinct losing values, highest rank first.
     pub(super) fn conflicts(self, pointer_bytes_max: usize) -> ConflictList {
         let mut conflicts = ConflictList::with_limit(pointer_bytes_max);
         self.collect_conflicts(self.root, &mut String::new(), &mut conflicts);
@@ -190,7 +190,7 @@ impl<'a> View<'a> {
         FieldHashes::of(&self.fields())
     }
 
-    /// Returns the shown fields, by path and text.
+    /// Returns the path hash and JSON text of each visible field.
     pub(super) fn fields(self) -> Vec<(PathHash, &'a [u8])> {
         let mut fields = Vec::with_capacity(self.root.children.len());
         self.collect_hashes(self.root, PathHash::ROOT, &mut fields);
@@ -226,7 +226,7 @@ impl FieldEntry {
     }
 }
 
-/// How much a document holds, with its conflicts and without reserves and expired entries.
+/// The size of a document, including conflicting values but excluding superseded and expired ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DocumentSize {
     pub(crate) fields: usize,

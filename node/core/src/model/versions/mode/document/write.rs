@@ -1,4 +1,4 @@
-//! Coordinates a write to a document: checks it, mints its dot, decides the expiry, and edits the fields.
+//! Coordinates a write to a document: checks it, allocates its dot, decides the expiry, and edits the fields.
 
 use std::mem;
 
@@ -21,7 +21,7 @@ use crate::model::{
     },
 };
 
-/// How long writes keep an expired entry for a renewal that is still on its way, in milliseconds.
+/// How long expired entries are kept in case a delayed TTL renewal revives them, in milliseconds.
 const EXPIRED_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
 /// Applies a write to `local`, the merged state of its key.
@@ -52,7 +52,7 @@ pub(crate) fn apply(
     let object = object
         .map_err(|_| Rejection::Invalid("the value is not a JSON object".into()))?
         .unwrap_or_default();
-    // The context stays out of the version vector: it covers all fields, and the write replaces only some.
+    // Do not merge the context into the version vector: it covers all fields, but only some are replaced.
     let context = mem::take(&mut write.context);
     let mut coordinated = allocate_dot(local, allocator, write.clone());
     let ApplyOutcome::NewVersion {
@@ -76,8 +76,8 @@ pub(crate) fn apply(
     } else if context.field_hashes.is_empty()
         || edit.sets_expiry && context.vector.dominates(&before.vector)
     {
-        // No writer has removed the fields that were read, so the put writes them all again.
-        // Without a ttl of its own, it would make them permanent.
+        // The fields that were read have expired but were not removed, so the put rewrites them all. It must
+        // have its own TTL, or it would make them permanent.
         None
     } else {
         return Err(Rejection::Overtaken);
@@ -111,7 +111,7 @@ pub(crate) fn apply(
     Ok(coordinated)
 }
 
-/// Returns the entry of the renewal that has set the expiry which holds after a write, if a renewal has.
+/// Returns the renewal entry to store with this write, if the document's expiry was set by a TTL renewal.
 fn active_renewal(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
     let is_in_force = |entry: &&FieldEntry| entry.is_renewal() && entry.expiry == editor.expiry;
     let current = old.root.entries.iter().find(is_in_force).cloned();
@@ -119,11 +119,11 @@ fn active_renewal(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
     current.or_else(|| is_renewal.then(|| FieldEntry::renewal(editor.source, editor.expiry)))
 }
 
-/// Returns a copy whose live entries have this expiry, which is `None` if the document has expired. The copy
-/// has no renewal entries.
+/// Returns a copy of `old` without renewal entries, and with `expiry` on all live entries. Pass `None` if the
+/// document has expired.
 ///
-/// The entries of the last expiry stay for a while, without content. To drop them would be a delete, and that
-/// would win over a renewal on the other side of a partition.
+/// The most recently expired entries are kept for a while, without content. Dropping them would act as a
+/// delete, which would override a renewal on the other side of a network partition.
 fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document {
     let view = View::of(old);
     let ended = view.expiry().filter(|_| expiry.is_none());
@@ -148,13 +148,13 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
     new
 }
 
-/// True if a write also replaces expired entries. Only a writer who has read after the expiry spares them:
-/// it has decided without their values.
+/// True if a write also replaces expired entries. It keeps them only if the client read the document after
+/// the expiry, and so never saw their values.
 fn replaces_expired(context: &Context, document: &Document, edit: Edit) -> bool {
     edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
 }
 
-/// True if the writer was shown a document, but nothing of what has been written since the last expiry.
+/// True if the client read a live document, but none of the entries written since it last expired.
 fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
     context.values_hash != 0
         && !document.root.has_entry(|entry| {
@@ -162,7 +162,7 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
         })
 }
 
-/// Refuses a new write that `before` cannot take.
+/// Rejects a new write that cannot be applied to the state `before`.
 fn check_applicable(
     before: &VersionSet,
     write: &VersionWrite,
@@ -176,7 +176,7 @@ fn check_applicable(
     if edit.kind == EditKind::Renew {
         return is_live.then_some(()).ok_or(Rejection::NoValue);
     }
-    // A document whose tombstone was collected only seems to be behind. Its condition simply fails.
+    // Let the `If-Match` check fail instead: after tombstone GC, the replica would wrongly seem to be behind.
     let is_unseen = |dot| !write.context.vector.covers(dot);
     if admission.precondition == Precondition::Match
         && (!is_live
@@ -220,8 +220,8 @@ fn allocate_dot(
     coordinated
 }
 
-/// Returns the date of a write's entries. A caller's fast clock must not put them after the retry of a later
-/// write, which would spare them.
+/// Returns the time for a write's entries. A time from a client's UUID is capped at the present: otherwise a
+/// fast client clock would keep the retry of a later write from replacing these entries.
 fn entry_date_ms(write: &VersionWrite) -> u64 {
     if write.now_ms != 0 && matches!(OpIdParts::of(write.op.id), OpIdParts::UuidV7 { .. }) {
         write.written_at_ms.min(write.now_ms)
@@ -249,7 +249,7 @@ fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> 
 /// Returns the document's expiry after a write. `is_live` tells whether the document has a value before.
 fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
     let date_ms = write.written_at_ms;
-    // A retry must not undo a later renewal. A whole put restores an old document under its old date.
+    // A retry must not undo a later renewal. `PutAllFields` is exempt, as restores use it with old times.
     let yields = write.retry.keeps_timestamp() && edit.kind != EditKind::PutAllFields;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
@@ -257,7 +257,7 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
         ..Expiry::UNSET
     };
     let least_ms = match View::of(old).expiry() {
-        // The document may have been renewed elsewhere, so this outranks only the expiry that has passed.
+        // Override only the expiry that has passed, so that a concurrent renewal on another replica wins.
         Some(current) if !is_live && has_no_ttl && current.end_ms <= date_ms => {
             return never(current.set_at_ms.saturating_add(1));
         }
@@ -268,9 +268,9 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
         Some(current) if !edit.sets_expiry || yields && date_ms < current.set_at_ms => {
             return current;
         }
-        // An expiry wins over those that its write has seen, whatever their dates.
+        // The new expiry must win over the one that it replaces, regardless of clock skew.
         Some(current) => current.set_at_ms.saturating_add(1),
-        // The document may exist elsewhere, and then keeps its expiry, unless that precedes the last delete.
+        // If another replica has the document, its expiry should win, unless set before the last delete.
         None if has_no_ttl => return never(old.deleted_at_ms.min(date_ms)),
         None => 0,
     };
@@ -280,8 +280,8 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
     }
 }
 
-/// Refuses a write that makes a document grow beyond a limit. A merge may have done that before, so a write
-/// that adds nothing always passes.
+/// Rejects a write that grows a document beyond a limit. Merges can leave a document above its limits, so a
+/// write that does not grow it always passes.
 fn check_growth(
     before: &VersionSet,
     after: &VersionSet,

@@ -5,7 +5,7 @@ use quorate_wire::{Conflicts, RestoredSibling};
 
 use crate::model::versions::{mode::counter::expiry::IncrementArgs, retry::RetryStatus};
 
-/// What a valid restore request adds to the write of its first value.
+/// The validated parts of a restore request beyond its first value, such as siblings and conflicts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RestorePayload {
     pub(crate) restore_as: RestoreAs,
@@ -16,12 +16,12 @@ pub(crate) struct RestorePayload {
     pub(super) retry: RetryStatus,
 }
 
-/// How the mode of a bucket holds restored values.
+/// How restored values are written, depending on the bucket's mode.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RestoreAs {
-    /// As one version each.
+    /// Each value becomes one version.
     Versions,
-    /// As one increment.
+    /// The value becomes a single increment.
     Counter(IncrementArgs),
     /// As concurrent puts: the document, and then these [layers](crate::model::json::conflict_layers).
     Document(Vec<Bytes>),

@@ -1,4 +1,4 @@
-//! Renewals: a version gets a new expiry, and keeps its dot and its operation id.
+//! TTL renewals: a version gets a new expiry, and keeps its dot and its operation id.
 //!
 //! So a put or delete that has seen the version replaces it, however often it was renewed. The expiry is a
 //! last-write-wins register. It belongs to the operation, so the duplicates of a retried write share it.
@@ -16,7 +16,7 @@ use crate::model::versions::{
     write_checks::{Precondition, Rejection, WriteChecks},
 };
 
-/// A renewal must find the value, and tell whether it has expired.
+/// A TTL renewal needs a quorum read to find the value, and the cluster's time to check its expiry.
 pub(crate) const RENEW_RULES: WriteRules = WriteRules {
     pre_read: PreReadRule::Always,
     needs_cluster_time: true,
@@ -48,7 +48,7 @@ pub(crate) fn renew(
             return Err(Rejection::ValuesDiffer);
         }
     }
-    // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
+    // A renewal adds no version, so unlike a put it must keep the tombstones, which represent other writes.
     let mut coordinated = coordinate(Some(local), allocator, write);
     if let ApplyOutcome::NewVersion {
         dot, version_set, ..
@@ -68,7 +68,7 @@ pub(crate) fn put_keeping_expiry(
     admission: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
     let read = &write.context.vector;
-    // A replica that is behind the read may have an older expiry than the writer.
+    // Skip this if the replica lags behind the client's read, because its expiry may be outdated.
     if let Some(local) = local.filter(|local| local.vector.dominates(read))
         && write.value.is_some()
     {
@@ -83,12 +83,12 @@ pub(crate) fn put_keeping_expiry(
 }
 
 impl Sibling {
-    /// When the value expires, in unix milliseconds; `u64::MAX` if it never does.
+    /// When the value expires, in Unix milliseconds; `u64::MAX` if it never does.
     pub(in crate::model::versions) fn end_ms(&self) -> u64 {
         self.expires_at_ms.unwrap_or(u64::MAX)
     }
 
-    /// Orders the expiries of one version. The greatest wins.
+    /// Ranks the conflicting expiry times of one version in a merge. The latest renewal wins.
     pub(super) fn expiry_rank(&self) -> (u64, u64) {
         (self.renewed_at_ms, self.end_ms())
     }
@@ -113,7 +113,7 @@ impl VersionSet {
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
             if sibling.is_live_value(now_ms) {
-                // A renewal wins over those that it has read, whatever their dates.
+                // A renewal must win over the renewals that it has seen, regardless of clock skew.
                 let least_ms = sibling.renewed_at_ms.saturating_add(1);
                 sibling.renewed_at_ms = date_ms.max(least_ms);
                 sibling.expires_at_ms = renewal.expires_at_ms;
@@ -143,8 +143,8 @@ impl VersionSet {
             let Some(latest) = newer.max_by_key(|copy| rank(copy)) else {
                 continue;
             };
-            // This replica may have removed the value at its old expiry. Otherwise it keeps its own bytes,
-            // because a digest has none.
+            // Copy the value only if one side has removed it as expired. Otherwise keep the local bytes,
+            // because `latest` may come from a digest, which has only a placeholder.
             if ours.value.is_none() || latest.value.is_none() {
                 ours.value.clone_from(&latest.value);
             }

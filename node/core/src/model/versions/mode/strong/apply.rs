@@ -28,7 +28,7 @@ pub enum Update {
     Append(Bytes),
     /// Applies a merge patch to a JSON object. An absent key counts as the empty object.
     Patch(Arc<Object>),
-    /// Changes only when the value expires. Refused if there is no value.
+    /// Changes only when the value expires. Rejected if there is no value.
     Renew,
     /// Deletes an expired value, if the key still has this version number. Ignores this node's wall
     /// clock, because another node has already seen the value expire.
@@ -49,11 +49,11 @@ pub enum Condition {
     Absent,
 }
 
-/// The lower bound of the versions that writes to a strong bucket get.
+/// The number that all new versions in a strong bucket exceed, so that none is reused after data loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BucketVersionFloor {
     pub(crate) version: u64,
-    /// The first GC epoch of the ring epoch that set the floor. The floor covers all earlier ones.
+    /// The first GC epoch of the ring epoch that set the floor. `version` accounts for all earlier GC rounds.
     pub(crate) gc_epoch: u64,
 }
 
@@ -66,7 +66,7 @@ impl BucketVersionFloor {
         }
     }
 
-    /// Returns the GC epoch from which a new key begins at `version` or above.
+    /// Returns the lowest GC epoch at which a newly created key numbers its versions from `version` or above.
     pub(crate) const fn gc_epoch_for(self, version: u64) -> u64 {
         version
             .saturating_sub(self.version)
@@ -75,13 +75,13 @@ impl BucketVersionFloor {
 }
 
 /// Lower bounds for version numbers, so that a key never repeats a number after its history was lost or its
-/// tombstone was collected.
+/// tombstone was purged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VersionFloor {
     /// A number above all versions that may have been lost.
     pub bucket: u64,
-    /// How far tombstone collections have raised the key's GC epoch since then. Its sum with the
-    /// field `bucket` is above the version number of every collected tombstone.
+    /// How far tombstone GC has raised the key's GC epoch since `bucket` was set. The sum of both fields
+    /// exceeds the version number of every purged tombstone.
     pub gc_epoch: u64,
 }
 
@@ -106,16 +106,16 @@ pub struct StrongCommand {
     pub content_type: Option<ContentType>,
     /// The condition under which the operation is applied.
     pub condition: Condition,
-    /// When the new value expires, in unix milliseconds.
+    /// When the new value expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
     /// Maximum size of the result in bytes.
     pub value_bytes_max: usize,
     /// True if another Paxos proposer may be handling a retry of this operation. If the operation is
-    /// refused, the key then remembers the refusal, so that every attempt gets the same answer.
+    /// rejected, the key then remembers the rejection, so that every attempt gets the same response.
     pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
     pub dedup_proof: DedupProof,
-    /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
+    /// When the client first sent the operation, in Unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
     /// True if the new value inherits the expiry time of the old value.
@@ -143,7 +143,7 @@ pub(crate) fn ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
     ops.iter().map(|known| known.ballot_hash).collect()
 }
 
-/// The answer to an operation.
+/// The result of applying an operation to a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// The operation's outcome. For a retry, it is the remembered outcome of the earlier attempt.
@@ -153,7 +153,7 @@ pub enum OpResult {
     /// The outcome is unknown: an earlier attempt may have taken effect, but the key no longer
     /// remembers operations that old.
     Unknown,
-    /// The operation was a read: the caller answers with the state.
+    /// The operation was a read, so the caller responds with the key's state.
     Read,
 }
 
@@ -192,7 +192,7 @@ impl StrongState {
 #[derive(Debug)]
 struct NextState {
     value: Option<Bytes>,
-    /// The tree of `value`, or `None` if it has none. The patches of one proposal share one parse.
+    /// `value` parsed as a JSON object, or `None` if it is not one. Cached for all patches of a proposal.
     json_tree: OnceCell<Option<Object>>,
     content_type: Option<ContentType>,
     op: OpId,
@@ -209,9 +209,9 @@ struct NextState {
 /// The result of an update.
 struct UpdateResult {
     value: Option<Bytes>,
-    /// The sum, after an increment.
+    /// The new numeric value, after an increment.
     number: Option<i64>,
-    /// The tree of `value`, after a patch.
+    /// `value` as a parsed JSON object, after a patch.
     json_tree: Option<Object>,
 }
 
@@ -347,7 +347,7 @@ impl NextState {
         OpResult::Done(outcome)
     }
 
-    /// Returns the result of an operation, or why it is refused.
+    /// Returns the result of an operation, or why it is rejected.
     fn evaluate_command(&self, command: &StrongCommand) -> Result<UpdateResult, OpRejection> {
         if command.update == Update::Renew && self.value.is_none() {
             return Err(OpRejection::NoValue);

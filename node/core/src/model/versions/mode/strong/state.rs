@@ -16,12 +16,12 @@ use crate::model::versions::{
 /// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
 pub const RECENT_OPS_MIN: usize = 64;
 
-/// This many operations leave the list at once. In between, the older part of the list does not
-/// change, and need not be stored again.
+/// Recent operations are evicted in groups of this size. Between evictions, the older part of the list is
+/// unchanged and need not be rewritten to disk.
 pub const OPS_PER_EVICTION: usize = 16;
 
 /// A Paxos round: a series of proposals by one proposer for one key. A replica that has promised a
-/// round refuses lower ones.
+/// round rejects lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Round {
     /// The round's number: the ring epoch in the upper 32 bits, and a counter below. It is not a
@@ -58,7 +58,7 @@ impl Round {
     }
 }
 
-/// Names one proposal. The state with the greatest ballot is the newest.
+/// Identifies one Paxos proposal for a key. The state with the highest ballot is the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     /// The round of the proposal.
@@ -85,20 +85,20 @@ impl Ballot {
 pub struct StrongState {
     /// The version number that clients compare. It rises by one with each write.
     pub version: u64,
-    /// The key's latest operations with their outcomes, oldest first. They are kept to answer retries.
+    /// The key's latest operations with their outcomes, oldest first. They are kept to respond to retries.
     pub ops: Vec<RecordedOp>,
-    /// The writer table: of the operations that have left `ops`, the last one of each recent writer.
+    /// The last operation of each recent writer, among the operations evicted from `ops`.
     pub writer_table: Arc<[RecordedOp]>,
-    /// The latest time, in unix milliseconds, of the operations that have left the writer table. Zero if
-    /// none has.
+    /// The time of the newest operation evicted from `writer_table`, in Unix milliseconds; zero if none was.
+    /// Retries of operations up to this time may not be recognised.
     pub dedup_horizon_ms: u64,
-    /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
+    /// When the state last changed, in Unix milliseconds. Only decides when a tombstone may be purged.
     pub modified_ms: u64,
 }
 
 impl StrongState {
-    /// Lists the operations of a proposal. Older ones move to the writer table, in steps of [`OPS_PER_EVICTION`], as
-    /// long as [`RECENT_OPS_MIN`] remain. An acceptor repeats this to complete a delta.
+    /// Appends a proposal's operations to `ops`. Moves older ones to `writer_table` in groups of
+    /// [`OPS_PER_EVICTION`], leaving at least [`RECENT_OPS_MIN`]. Acceptors replay this to complete a delta.
     pub(super) fn remember_ops(&mut self, proposed: &[RecordedOp]) {
         let older = self.ops.len();
         self.ops.extend_from_slice(proposed);
@@ -107,7 +107,7 @@ impl StrongState {
         if excess == 0 {
             return;
         }
-        // The table has gaps, so its entries are no anchors, and need no ballot hashes.
+        // The writer table skips operations, so it cannot support a `DedupProof` and needs no ballot hashes.
         let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,
             ..recorded
@@ -124,7 +124,7 @@ impl StrongState {
         .into();
     }
 
-    /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
+    /// Returns the suffix of `ops` that the proposal with this ballot added.
     pub(super) fn ops_of_ballot(&self, ballot: Ballot) -> &[RecordedOp] {
         let ballot_hash = ballot.short_hash();
         let older = self
@@ -142,12 +142,12 @@ pub struct RecordedOp {
     pub op: OpHash,
     /// 32 bits of the hash of its request, to distinguish a retry from a reused id.
     pub request_hash: u32,
-    /// The operation's outcome, which a retry gets as its answer.
+    /// The operation's outcome, which a retry gets as its response.
     pub outcome: OpOutcome,
     /// Hash of the ballot of the Paxos proposal that contained this operation. It tells this entry apart from
     /// an entry for the same operation in another proposal, which may never have been chosen.
     pub ballot_hash: u64,
-    /// When the operation was proposed, or its date if that is later, in unix milliseconds.
+    /// The later of the operation's proposal time and its client's send time, in Unix milliseconds.
     pub sent_ms: u64,
 }
 
@@ -160,7 +160,7 @@ impl RecordedOp {
     }
 }
 
-/// What became of an operation.
+/// Whether an operation on a strong key was applied or rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpOutcome {
     /// The operation was applied.
@@ -170,11 +170,11 @@ pub enum OpOutcome {
         /// For an increment, the key's new numeric value.
         number: Option<i64>,
     },
-    /// The operation was refused, and changed nothing.
+    /// The operation was rejected, and changed nothing.
     Rejected(OpRejection),
 }
 
-/// Why an operation was refused.
+/// Why an operation was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum OpRejection {
@@ -188,14 +188,14 @@ pub enum OpRejection {
     TooLarge = 4,
     /// The operation is a renewal, but the key has no value.
     NoValue = 5,
-    /// The operation is a patch, but the stored value is no JSON object within the limits of a document.
+    /// The operation is a patch, but the stored value is not a JSON object within the limits of a document.
     NotJsonObject = 6,
     /// The result of a patch would have too many fields.
     TooManyFields = 7,
 }
 
 impl OpRejection {
-    /// All reasons for refusing an operation.
+    /// All reasons for rejecting an operation.
     pub const ALL: [Self; 7] = [
         Self::ConditionFailed,
         Self::NotInteger,

@@ -1,11 +1,11 @@
 //! An immutable set of operation ids that is searched in its encoded form.
 //!
 //! ```text
-//! oldest time u64 | newest time u64 | unlisted time u64
+//! oldest time u64 | newest time u64 | evicted-up-to time u64
 //! for each id: hash | request hash u32 | time after the oldest
 //! ```
 //!
-//! The ids ascend by hash. Their times take as many bytes as the newest one needs.
+//! Entries are sorted by hash. All time offsets have the same width: the bytes needed for the largest.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
@@ -21,7 +21,7 @@ pub struct RecentOp {
     pub op: OpHash,
     /// 32 bits of the hash of its request; zero if only the id is known.
     pub request_hash: u32,
-    /// When the operation, or a write that replaced it, was applied, in unix milliseconds. The time only
+    /// When the operation, or a write that replaced it, was applied, in Unix milliseconds. The time only
     /// decides when the id is forgotten.
     pub at_ms: u64,
 }
@@ -75,7 +75,7 @@ impl OpIdSegment {
         Self { bytes: out.into() }
     }
 
-    /// Checks an encoded page. Empty bytes are the empty page.
+    /// Validates an encoded segment, and returns `None` if it is malformed. Empty input is an empty segment.
     pub(super) fn decode(bytes: Bytes) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
@@ -117,7 +117,7 @@ impl OpIdSegment {
         Some((header.get_u64_le(), header.get_u64_le()))
     }
 
-    /// Returns the time up to which operations have left the list. Of those, the page has the writer table.
+    /// Returns the time up to which operations were evicted, except for the last one of each writer.
     pub(super) fn evicted_up_to_ms(&self) -> Option<u64> {
         let mut field = self.bytes.get(16..HEADER_BYTES)?;
         Some(field.get_u64_le())
@@ -129,7 +129,7 @@ impl OpIdSegment {
         entries.map(|entry| self.decode_entry(entry))
     }
 
-    /// Returns the operations from the hash `op` on.
+    /// Returns the operations whose hash is at least `op`, in ascending order.
     pub(super) fn iter_from(&self, op: OpHash) -> impl Iterator<Item = RecentOp> {
         let entries = self.entries();
         let size = self.entry_bytes();
@@ -179,7 +179,7 @@ fn hash_of(entry: &[u8]) -> OpHash {
     OpHash::from_bytes(*entry.first_chunk().expect("an entry begins with its hash"))
 }
 
-/// Returns how many bytes each time takes in a page with these oldest and newest times.
+/// Returns how many bytes each time takes in a segment with these oldest and newest times.
 const fn time_bytes((oldest, newest): (u64, u64)) -> usize {
     8 - (newest - oldest).leading_zeros() as usize / 8
 }

@@ -1,4 +1,4 @@
-//! Tests that whenever a node's process ends, the next process loads Merkle trees that match the records.
+//! Tests that after a crash at any point, the restored Merkle trees match the records.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn keys_sharing_leaves(fixture: &Fixture) -> Vec<String> {
     keys
 }
 
-/// Asserts that the leaf hashes a restart would load match the records. True if it would load any.
+/// Asserts that the stored leaf hashes match the records. Returns true if a restart would use them.
 fn check_stored_hashes(fixture: &Fixture) -> bool {
     let objects = fixture.table(Table::Objects);
     let stored = fixture.table(Table::Trees);
@@ -142,7 +142,7 @@ fn restart_restores_merkle_trees_without_reading_records() {
     fixture.advance_ms(2_000);
     assert!(check_stored_hashes(&fixture));
     // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
-    // tree loaded from stored hashes would not.
+    // tree restored from stored hashes would not.
     let planted = fixture.record("unknown", "value");
     fixture.store_raw("unknown", planted);
     fixture.restart();

@@ -1,6 +1,5 @@
-//! Compares documents with a reference that has no dots, no version vectors and no tree, and never
-//! forgets: it is the set of all assignments ever made, and the set of those that some write has seen and
-//! replaced.
+//! Compares documents with a reference model that has no dots, version vectors or tree. The model is the set
+//! of all field assignments ever made, plus the subset that some write has seen and replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +27,7 @@ struct ReferenceDocument {
     /// Assignments that a retry of an earlier request has replaced. Another copy of that request may be
     /// deleted without them, so they count again when nothing hides them.
     superseded: BTreeSet<Assignment>,
-    /// Each reserve with the date of a request that hides it.
+    /// Each superseded assignment, with the time of a request that hides it.
     hidden: BTreeSet<(Assignment, u64)>,
 }
 
@@ -346,7 +345,7 @@ fn all_four_step_histories_match_model() {
         ]);
     }
     let count = choices.len();
-    // The replicas are alike, so it is enough that the first one begins, with a write.
+    // By symmetry, it suffices to test the histories that begin with a write on the first replica.
     for number in 0..3 * count.pow(3) {
         let steps = [3, 2, 1, 0].map(|digit| choices[number / count.pow(digit) % count].clone());
         check_history(&steps, |number| number);
@@ -394,7 +393,7 @@ proptest! {
             }
             assert_merge_laws(&replicas.states);
             prop_assert!(replicas.states[at].version_vector().is_empty() || replicas.read(at).contains('a'));
-            // Nor does a write that has seen none of them hide them all.
+            // A concurrent write that has seen none of the patches must leave one of them as a conflict.
             let mut outside = Replicas::new();
             outside.allocators[0] = sample::dot_allocator(4);
             outside.write(0, &Request::new(EditKind::Patch, 9, r#"{"a":9}"#));

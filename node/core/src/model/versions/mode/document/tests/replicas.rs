@@ -112,7 +112,7 @@ impl Replicas {
         Ok(true)
     }
 
-    /// Each replica rebuilds the writer's document from the delta, or refuses it. The base never refuses.
+    /// Checks that each replica rebuilds the document from the delta, or rejects it for lack of its base.
     fn check_delta(&self, at: usize, after: &VersionSet) {
         let before = &self.states[at];
         let mut delta = after.delta_since(before, &[]);

@@ -1,4 +1,4 @@
-//! One history for each rule of documents, and for each place where a rule ends.
+//! Example histories for each merge rule of documents, and for the edge cases where a rule does not apply.
 
 use std::ops::Range;
 
@@ -129,7 +129,7 @@ fn mutually_replacing_retries_survive_concurrent_write() {
     assert_eq!(replicas.converge(), r#"{"a":3} /a=2"#);
 }
 
-/// Here "nothing that was replaced comes back" cannot hold, because each value was replaced by the other.
+/// Each value was replaced by the other, so here one replaced value has to reappear.
 #[test]
 fn mutually_replacing_retries_keep_later_value() {
     let [one, two] = [patch(1, r#"{"a":1}"#), patch(2, r#"{"a":2}"#)];
@@ -148,7 +148,7 @@ fn mutually_replacing_retries_do_not_revive_third_value() {
     );
 }
 
-/// Each coordinator gives such a write its own date, so the second copy of each outranks all else.
+/// Each coordinator assigns its own time to an undated write, so the second attempts rank highest.
 #[test]
 fn undated_mutually_replacing_retries_keep_one_value() {
     let undated = |number, at| {
@@ -168,8 +168,8 @@ fn undated_mutually_replacing_retries_keep_one_value() {
     assert!(merged.contains(['1', '2']), "{merged}");
 }
 
-/// The second write keeps the first value as a reserve. A late copy then replaces the second write, and
-/// disappears in the merge, because the other side has replaced its twin.
+/// The second write keeps the first value as a hidden entry. A late retry then replaces the second write, but
+/// is dropped by the merge, because the other side has replaced its first attempt.
 #[test]
 fn superseded_value_stays_hidden_after_late_retry() {
     for first_at in [3, 5] {
@@ -236,7 +236,7 @@ fn large_document_put_merges_with_concurrent_patch() {
 
 #[test]
 fn put_is_rejected_if_changed_fields_cannot_be_determined() {
-    // A large document in which both have changed one field, and a small one that has expired.
+    // Cases: a large document in which put and patch change the same field, and a small expired one.
     for (count, end_ms) in [(1_000, 50), (2, 10)] {
         let mut document = numbered_fields(0..count);
         let mut replicas = starting_with(&put(0, &document.to_string()).expiring_at(end_ms));
@@ -250,7 +250,7 @@ fn put_is_rejected_if_changed_fields_cannot_be_determined() {
     }
 }
 
-/// No order of the two writes gives this result. But each removal has seen what it has taken.
+/// No serial order of the puts gives this result, but each put removes only fields that it has seen.
 #[test]
 fn mutually_replacing_put_retries_leave_empty_document() {
     let [one, two] = [put(1, r#"{"a":1}"#), put(2, r#"{"b":2}"#)];

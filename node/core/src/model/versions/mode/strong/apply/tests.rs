@@ -267,7 +267,7 @@ fn read_deletes_expired_value() {
     assert_eq!(
         key.value(NOW_MS),
         None,
-        "it does not return if a clock is behind"
+        "a slow clock must not revive the value"
     );
     assert_eq!(
         key.run(&command(4, Update::Increment(1)), NOW_MS),
